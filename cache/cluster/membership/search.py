@@ -38,7 +38,7 @@ CONTACT_SECONDS: Final = 6.0
 """Seconds for which a contact shows that the caller runs. A slow member redials within that time."""
 
 HOST_MEMBER_GRACE: Final = 20.0
-"""Seconds after its timeout for which a worker waits for a host member that is absent or searching."""
+"""Seconds after its timeout for which a worker waits for an absent host member, or a searching node."""
 
 Round = Mapping[Address, Reply | CacheError]
 """Each target's response to a join request."""
@@ -138,11 +138,9 @@ class Search:
                 f"this host's own member at {host} has not admitted this worker: {state}. Check"
                 " the other workers' logs, this host's DNS, and that no other program has that port"
             )
-            return (
-                Step.FAIL
-                if overdue >= (0.0 if host in silent else HOST_MEMBER_GRACE)
-                else Step.REPEAT
-            )
+            may_form = host not in silent or len(failed) < len(responses)
+            grace = HOST_MEMBER_GRACE if may_form else 0.0
+            return Step.FAIL if overdue >= grace else Step.REPEAT
         if running := [
             one for one in failed if now < self._callers.get(one, -math.inf) + CONTACT_SECONDS
         ]:

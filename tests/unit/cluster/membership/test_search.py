@@ -10,6 +10,7 @@ from cache.cluster.membership.search import (
     CALLERS_MAX,
     CONTACT_SECONDS,
     HOST_MEMBER_GRACE,
+    Round,
     Search,
     Step,
 )
@@ -100,6 +101,19 @@ def test_a_worker_never_forms_a_cluster(host: str, grace: float) -> None:
 
     assert [Step.REPEAT, Step.REPEAT, Step.FAIL] == steps
     assert search.rank > "z"
+
+
+def test_a_worker_whose_host_member_hangs_waits_for_a_searching_host() -> None:
+    """After a reload of all hosts, that host forms a cluster only at its own timeout."""
+    search = Search(MemberId("a"), Address("10.0.0.2:2"), PEER)
+    responses: Round = {PEER: ERROR, Address("10.0.0.3:1"): Looking(member="z")}
+
+    steps = [
+        search.end_round(responses, [], awaits_contact=False, now=0.0, overdue=overdue)
+        for overdue in (HOST_MEMBER_GRACE - 1, HOST_MEMBER_GRACE)
+    ]
+
+    assert [Step.REPEAT, Step.FAIL] == steps
 
 
 def test_callers_are_bounded(search: Search) -> None:
