@@ -81,7 +81,7 @@ class Header(_Record, frozen=True, tag=1):
     others: list[str] = []
     """Names of the dumps of the members that ran while the writer left, if there are other hosts."""
     awaited: dict[str, float] = {}
-    """The `AwaitedDumps.report` of the writer. A found dump has 0 seconds. Downtime does not count."""
+    """The `AwaitedDumps.report` of the writer. Downtime does not count against its seconds."""
     footprint: Footprint = Footprint()
     """The size of the cluster when the writer began to leave."""
     hlc: int = 0
@@ -102,11 +102,8 @@ class Header(_Record, frozen=True, tag=1):
     """Whether a dump that the writer's cluster lacked could still arrive. It stays valid in the next run."""
     counters: GuardState = GuardState()
     """The state of the writer's `CounterGuard`."""
-
-    @property
-    def may_be_latest(self) -> bool:
-        """Whether the writer left partitions to nobody. It lists none while it awaits another dump."""
-        return bool(self.owned) or any(self.awaited.values())
+    was_owner: bool = False
+    """Whether the writer stopped with partitions that no other member took over, even if `owned` is empty."""
 
     def known_span(self) -> Span | None:
         """Return the dump's delete history in agreed time, or None if no majority has confirmed any time."""

@@ -122,7 +122,7 @@ def has_recent_dump(config: ClusterConfig, environment: Environment, finder: Fin
     """
     boot, clock = environment.clock_origin, environment.clock
     return any(
-        header.may_be_latest and header.age(boot, clock) < config.tombstone_lifetime
+        header.was_owner and header.age(boot, clock) < config.tombstone_lifetime
         for folder in _folders_of_host(config, environment, finder)
         for header in headers_in(folder)
         if header.cluster == config.cluster_name

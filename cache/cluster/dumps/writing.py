@@ -220,6 +220,7 @@ class DumpWriter:
             wall=clock.wall(),
             remembered=remembered,
             owned=[] if awaited.is_waiting(now) else owned,
+            was_owner=bool(owned),
             others=sorted(self.this_run),
             awaited=awaited.report(now),
             footprint=self._footprint if replicas else Footprint(),

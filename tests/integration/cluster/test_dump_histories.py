@@ -110,14 +110,14 @@ def test_deletes_after_a_pause_outlast_the_dump_of_a_host_that_left_during_it(
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=LIFETIME)
 
 
-async def stop_two_hosts(cluster: TestCluster, folder: Path) -> tuple[str, ...]:
-    """Fill two hosts with `KEYS`, stop them together, and return their addresses."""
-    for index in range(2):
+async def stop_hosts(cluster: TestCluster, folder: Path, count: int = 2) -> tuple[str, ...]:
+    """Fill hosts with `KEYS`, stop them together, and return their addresses."""
+    for index in range(count):
         await cluster.add_member(dump_dir=str(folder / str(index)))
     await cluster.wait_for_convergence()
     peers = tuple(one.address for one in cluster.members)
     await cluster.member(0).map("shop").set_many(KEYS)
-    await asyncio.gather(*map(cluster.remove_member, range(2)))
+    await asyncio.gather(*map(cluster.remove_member, range(count)))
     return peers
 
 
@@ -125,7 +125,7 @@ def test_a_host_with_an_old_dump_does_not_start_beside_a_hung_one(tmp_path: Path
     """The hung host has run since, so the dump could restore keys that it has deleted."""
 
     async def scenario(cluster: TestCluster) -> None:
-        peers = await stop_two_hosts(cluster, tmp_path)
+        peers = await stop_hosts(cluster, tmp_path)
         await cluster.restart(1, peers=peers)
         await cluster.sleep(LIFETIME)
         await cluster.pause(1)
@@ -167,11 +167,12 @@ def test_hosts_restart_beside_a_hung_one_that_they_have_replaced(
     run_cluster(scenario, size=0, partition_count=16, tombstone_lifetime=2 * LIFETIME)
 
 
+@pytest.mark.parametrize("absent_count", [0, 1])
 def test_a_host_that_has_handed_everything_over_does_not_start_beside_a_hung_one(
-    tmp_path: Path,
+    tmp_path: Path, absent_count: int
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        peers = await stop_two_hosts(cluster, tmp_path)
+        peers = await stop_hosts(cluster, tmp_path, 2 + absent_count)
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
         await cluster.wait_for_convergence()
         await cluster.remove_member(0)
@@ -186,7 +187,7 @@ def test_a_host_that_has_handed_everything_over_does_not_start_beside_a_hung_one
 
 def test_deletes_of_absent_keys_use_no_memory_after_a_complete_restart(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        peers = await stop_two_hosts(cluster, tmp_path)
+        peers = await stop_hosts(cluster, tmp_path)
         await asyncio.gather(*(cluster.restart(index, peers=peers) for index in range(2)))
         await cluster.wait_for_convergence()
 
