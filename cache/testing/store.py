@@ -32,7 +32,7 @@ class RecordingStore(MapStore):
         self.is_down = False
         """Whether every call fails."""
         self.before = self.after = 0.0
-        """Seconds that a call takes before and after it has its effect."""
+        """Seconds that a call takes before its effect, and that a write takes after it."""
 
     async def load_many(self, keys: list[Key]) -> Mapping[Key, Any]:
         """Record the call and return the rows that exist."""

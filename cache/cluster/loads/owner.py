@@ -114,7 +114,10 @@ class LoadService:
             attempt = lease.attempt
             if not message.polls:
                 return LoadTurn(LOAD_BUSY, attempt.marks)
-            return _wait(lease, attempt, needs_new_load=message.needs_new_load)
+            # A refresh accepts the next lease after `LOAD_TOO_OLD`, but that lease's query can be older.
+            has_old_query = lease.query is not None and lease.query is attempt.inherited
+            is_too_old = message.needs_new_load or (has_old_query and message.min_ttl == math.inf)
+            return _wait(lease, attempt, needs_new_load=is_too_old)
         granted_at = self._replication.next_timestamp() if message.min_ttl > 0 else 0
         replaces = self._digest(message, ownership)
         return LoadTurn(LOAD_YOURS, b"", ownership.epoch, replaces, granted_at)

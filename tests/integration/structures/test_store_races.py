@@ -18,6 +18,7 @@ from cache.errors import NotOwnerError, StoreError, UnavailableError, WrongTypeE
 from cache.keys import Key
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of
+from tests.integration.slow_store import SlowResponses
 
 pytestmark = pytest.mark.sim
 
@@ -57,14 +58,7 @@ def test_a_reader_that_gives_up_does_not_fail_the_others() -> None:
 
 def test_a_load_that_overlaps_a_write_with_an_unknown_outcome_is_not_cached() -> None:
     """The store has the write but never confirms it, so no commit replaces the loaded value."""
-
-    class SlowResponses(RecordingStore):
-        async def load_many(self, keys: list[Key]) -> Mapping[Key, Any]:  # Any: as the base class
-            found = await super().load_many(keys)
-            await _advance(0.2)
-            return found
-
-    rows = SlowResponses()
+    rows = SlowResponses(0.2)
     rows.rows["ada"], rows.after = 36, 60.0
 
     async def use(node: Node) -> None:

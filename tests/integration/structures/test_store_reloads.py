@@ -12,6 +12,7 @@ from cache.cluster import MapPolicy, Node, StoreConfig
 from cache.errors import StoreError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import replicas_of_first
+from tests.integration.slow_store import SlowResponses
 
 pytestmark = pytest.mark.sim
 
@@ -44,11 +45,11 @@ def test_a_reloaded_row_survives_the_death_of_its_owner(shares_load: bool) -> No
     run_cluster(scenario, size=3, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
 
-@pytest.mark.parametrize("seconds", [0.2, 2.5])
+@pytest.mark.parametrize("seconds", [0.2, 1.5])
 @pytest.mark.parametrize("earlier", ["get", "get_or_set"])
 def test_a_refresh_does_not_take_an_earlier_query(earlier: str, seconds: float) -> None:
-    rows = RecordingStore()
-    rows.rows["ada"], rows.after = "old", seconds
+    rows = SlowResponses(seconds)
+    rows.rows["ada"] = "old"
 
     async def read(node: Node) -> object:
         users = node.map("users")
@@ -68,6 +69,41 @@ def test_a_refresh_does_not_take_an_earlier_query(earlier: str, seconds: float) 
         assert "new" == await second.run(reload)
         await reading
         assert "new" == await first.map("users").get("ada")
+
+    run_cluster(scenario, size=3, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+def test_a_refresh_does_not_take_an_earlier_query_that_another_refresh_has_inherited() -> None:
+    rows = SlowResponses(0.8)
+
+    async def reload(node: Node) -> object:
+        return await node.map("users").get_or_set("ada", str, min_ttl=math.inf)
+
+    async def scenario(cluster: TestCluster) -> None:
+        began, fails = asyncio.Event(), asyncio.Event()
+
+        async def load() -> None:
+            began.set()
+            await fails.wait()
+            raise LookupError
+
+        first, *others = cluster.members
+        loading = asyncio.ensure_future(
+            first.run(lambda node: node.map("users").get_or_set("ada", load))
+        )
+        await began.wait()
+        rows.rows["ada"] = "old"
+        reading = asyncio.ensure_future(first.map("users").get("ada"))
+        await cluster.sleep(0.1)
+        rows.rows["ada"] = "new"
+        reloads = asyncio.gather(*(one.run(reload) for one in others))
+        await cluster.sleep(0.1)
+        fails.set()
+
+        assert ["new", "new"] == await reloads
+        assert "old" == await reading
+        with pytest.raises(LookupError):
+            await loading
 
     run_cluster(scenario, size=3, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
