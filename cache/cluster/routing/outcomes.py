@@ -31,7 +31,9 @@ BATCH_SHARE: Final = 0.5
 NAMED_MAX: Final = 3
 """Maximum number of keys in an error message."""
 
-SILENT_OWNER_HINT: Final = "; that owner may be healthy and wait for a backup, see `cache members`"
+SILENT_OWNER_HINT: Final = (
+    "; that owner may be waiting for a backup or a store, see `cache members`"
+)
 
 RETRIED: Final = (IndeterminateError, NotOwnerError, OverloadedError, UnavailableError)
 """Errors after which another attempt may succeed."""
