@@ -344,13 +344,16 @@ class SingleFlight(Generic[V]):
 
     def outdate_current(self, key: Key) -> None:
         """Outdate the load of `key` that runs this code. Callers may still join a later load of the key."""
-        if self.current(key) is not None:
-            self.outdate(key)
+        if (flight := self.detach_current(key)) is not None:
+            flight.is_outdated = True
 
-    def current(self, key: Key) -> Flight[V] | None:
-        """Return the load of `key` that runs this code, unless callers can no longer join it."""
+    def detach_current(self, key: Key) -> Flight[V] | None:
+        """Detach and return the load of `key` that runs this code. Return None if it is detached already."""
         flight = self.loading.get(key)
-        return flight if flight is not None and flight.waits is CURRENT.get() else None
+        if flight is None or flight.waits is not CURRENT.get():
+            return None
+        self.detach(key, flight)
+        return flight
 
     def outdate_all(self, prefix: str = "") -> None:
         """Record a write of every key that begins with `prefix`."""

@@ -18,7 +18,7 @@ from typing import Any, Final, Self
 from cache.asyncio_cleanup import time_limit
 from cache.cached_factory import limit_of
 from cache.durations import Default, parse_ttl
-from cache.errors import CacheError
+from cache.errors import CacheError, UnavailableError
 from cache.flights import Factory, Loaded, SingleFlight, load_value
 from cache.keys import Key
 from cache.remote_errors import pack_error
@@ -37,7 +37,7 @@ class Attempt(ABC):
         key: the key to load.
         factory: makes the value.
         tags: the value's tags, as far as they are known before the load.
-        flights: has the load. A lost lease outdates it, for example after another caller's write.
+        flights: the `SingleFlight` that runs this attempt. A lost lease outdates its load.
     """
 
     def __init__(
@@ -89,49 +89,55 @@ class Attempt(ABC):
         """Run the factory under the lease, and send its value. A failure to send is the result's `fault`."""
         current_waits().got_lease()
         try:
-            loaded = await self._run_factory()
+            loaded = await self._run_factory(renew_after=RENEW_SECONDS)
         except Exception:
-            await self._check_lease()
+            with suppress(CacheError):
+                await self._check_lease()
             raise
         tags = loaded._tags_with(self._tags)
         ttl = loaded.ttl if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
         result = unusable.loaded(codec, loaded.value, tags, key=self._key)
         result.is_unstored = not loaded.store
-        if result.is_unstored or result.raw is None:
-            await self._check_lease()
-        if result.raw is not None:
-            sending = self._send(Loaded(result.raw, ttl, tags, loaded.store))
-            try:
+        try:  # A grantor that fails the check gets no value, because the callers would wait twice.
+            if result.is_unstored or result.raw is None:
+                await self._check_lease()
+            if result.raw is not None:
+                sending = self._send(Loaded(result.raw, ttl, tags, loaded.store))
                 self.is_stored = await self._limit(sending, is_write=True)
-            except CacheError as error:
-                result.fault = error
-                unusable.log_not_stored(error)
-            else:
                 self._may_hold = False
+        except CacheError as error:
+            result.fault = result.fault or error
+            unusable.log_not_stored(error)
         return result
 
     async def _check_lease(self) -> None:
-        """Close the load to new callers, and outdate it if the lease is lost; see `share_load`."""
-        if (flight := self._flights.current(self._key)) is None:
+        """Close the load to new callers, and outdate it if the lease is lost; see `share_load`.
+
+        Raises:
+            CacheError: the grantor rejected the request, or did not respond.
+        """
+        flight = self._flights.detach_current(self._key)
+        if flight is None or not flight.has_late_caller:
             return
-        self._flights.detach(self._key, flight)
-        if flight.has_late_caller:
-            with suppress(CacheError, TimeoutError):
-                async with time_limit(RENEW_SECONDS):
-                    flight.is_outdated = not await self._limit(self._renew(b""))
+        try:
+            async with time_limit(RENEW_SECONDS):
+                flight.is_outdated = not await self._limit(self._renew(b""))
+        except TimeoutError:
+            text = f"the lease of a load was not confirmed within {RENEW_SECONDS:g} s"
+            raise UnavailableError(text) from None
 
     async def load_without_lease(self) -> Loaded[Any]:
         """Run the factory in place of `acquire` and `load`, and send no value. It needs no `with` block.
 
-        The grantor rejects the first renewal that it responds to. Later callers then begin their own load,
-        because nothing reports writes of the key to this one.
+        Nothing reports writes of the key to this load, so callers share it only while the grantor is silent.
+        A renewal starts at once, and the grantor's rejection outdates the load.
         """
-        return await self._run_factory()
+        return await self._run_factory(renew_after=0.0)
 
-    async def _run_factory(self) -> Loaded[Any]:
+    async def _run_factory(self, *, renew_after: float) -> Loaded[Any]:
         """Run the factory while renewing the lease. Keep its error for the waiters."""
         async with asyncio.TaskGroup() as group:
-            renewing = group.create_task(self._keep_renewing(), name="load.renew")
+            renewing = group.create_task(self._keep_renewing(renew_after), name="load.renew")
             try:
                 return await load_value(self._factory)
             except BaseException as error:  # noqa: BLE001  # A group would wrap it.
@@ -142,9 +148,10 @@ class Attempt(ABC):
             self._packed_error = pack_error(failure)
         raise failure
 
-    async def _keep_renewing(self) -> None:
+    async def _keep_renewing(self, pause: float) -> None:
         while True:
-            await asyncio.sleep(RENEW_SECONDS)
+            await asyncio.sleep(pause)
+            pause = RENEW_SECONDS
             try:
                 is_held = await self._renew(current_waits().marks())
             except CacheError:

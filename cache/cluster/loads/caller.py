@@ -301,6 +301,8 @@ class OwnerAttempt(Attempt):
                 loss_count += 1
                 losses_end_at = min(losses_end_at, self._router.deadline())
                 if loss_count >= LOSSES_MIN and self._router.clock.monotonic() > losses_end_at:
+                    # The factory now runs without a lease, so its value is too old for later callers.
+                    self._flights.detach_current(self._key)
                     raise self._error_of_losses()
             current_waits().wait_for_lease(self._token, reply.value)
             until, polls = self._router.clock.monotonic() + UNRESPONSIVE_OWNER_TIMEOUT, True

@@ -16,7 +16,7 @@ import pytest
 
 import cache
 from cache.cluster import ClusterConfig, GossipConfig, LimitsConfig, MutableEntry, NearCache, Node
-from cache.cluster.loads.caller import LOADS_MAX, UNRESPONSIVE_OWNER_TIMEOUT
+from cache.cluster.loads.caller import LOADS_MAX, LOSSES_MIN, UNRESPONSIVE_OWNER_TIMEOUT
 from cache.cluster.loads.owner import WAIT_SECONDS
 from cache.cluster.maps.messages import Execute, Get, GetEntry
 from cache.cluster.replication.entries import Entry
@@ -745,6 +745,77 @@ def test_a_call_joins_no_load_that_was_outdated_a_renewal_ago(has_lease: bool) -
         assert ["old", "new"] == list(await asyncio.gather(early, late))
 
     run_cluster(scenario, size=3, partition_count=8, replica_count=2)
+
+
+@cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig())
+async def test_a_load_without_a_lease_is_shared_only_while_the_owner_is_silent(
+    cluster: TestCluster,
+) -> None:
+    _, owner, (first, second) = await _placed(cluster)
+    old = Loads("old", released=False)
+    await cluster.pause(owner)
+    early = _get(cluster, first, old)
+    await _begun(cluster, old)
+    await cluster.resume(owner)
+
+    await cluster.member(second).map("users").delete(KEY)
+    late = _get(cluster, first, Loads("new"))
+    await cluster.sleep(RENEW_SECONDS / 4)
+    old.released.set()
+
+    assert ["old", "new"] == list(await asyncio.gather(early, late))
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_no_later_call_joins_the_load_of_a_caller_that_has_stopped_waiting(
+    cluster: TestCluster,
+) -> None:
+    """The owner takes each lease itself. The caller then loads without one."""
+    _, owner, (caller, _) = await _placed(cluster)
+    users, endless = node_of(cluster, owner).map("users"), Loads(released=False)
+
+    async def take_lease() -> object:
+        await users.delete(KEY)
+        return await users.get_or_set(KEY, endless.on(owner))
+
+    holders = [_get(cluster, owner, endless)]
+    await _begun(cluster, endless)
+    old = Loads("old", released=False)
+    early = _get(cluster, caller, old)
+    while not old.started:
+        holders.append(asyncio.ensure_future(run_on(cluster, owner, take_lease)))
+        await cluster.sleep(1.3)
+    await run_on(cluster, owner, partial(users.delete, KEY))
+
+    late = _get(cluster, caller, Loads("new"))
+    await cluster.sleep(0.1)
+    old.released.set()
+
+    assert ["old", "new"] == list(await asyncio.gather(early, late))
+    assert len(holders) > LOSSES_MIN
+    endless.released.set()
+    await asyncio.gather(*holders)
+
+
+@pytest.mark.parametrize("result", ["loaded", Loaded("loaded", store=False), LookupError("loaded")])
+def test_an_owner_that_hangs_during_a_shared_load_delays_it_only_once(result: object) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (caller, _) = await _placed(cluster)
+        loads, calls = Loads(result, released=False), []
+        for _ in range(2):
+            calls.append(_get(cluster, caller, loads))
+            await cluster.sleep(0.1)
+        await cluster.pause(owner)
+        began_at = cluster.now()
+        loads.released.set()
+
+        results = await asyncio.gather(*calls, return_exceptions=True)
+
+        assert ["loaded"] * 2 == list(map(str, results))
+        assert cluster.now() - began_at == pytest.approx(UNRESPONSIVE_OWNER_TIMEOUT, abs=0.1)
+        await cluster.resume(owner)
+
+    run_cluster(scenario, size=3, partition_count=8, gossip=GossipConfig())
 
 
 @cluster_test("simulated", size=3, partition_count=8, replica_count=2)
