@@ -119,6 +119,8 @@ class Loader:
             if self._access.is_loaded:
                 until = owner_deadline(self._access)  # The read may have waited for the store.
         remaining = until - self._access.now()
+        if (pacer := self._access.router.pacer).must_wait():
+            await pacer.wait()
 
         async def load() -> LoadResult:
             until = self._access.now() + remaining  # This call may have waited for another's load.

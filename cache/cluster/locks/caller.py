@@ -180,6 +180,8 @@ class DistributedLock:
         return hold.token
 
     async def _wait_for(self, attempt: bytes, wait: float) -> _Hold:
+        if self._router.pacer.must_wait():
+            await self._router.pacer.wait()
         began_at = self._clock.monotonic()
         while True:
             reply, sent_at = await self._request(attempt, began_at, wait)

@@ -128,6 +128,8 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         return values
 
     async def _get_slice(self, columns: Columns[K]) -> dict[K, V]:
+        if (pacer := self._access.router.pacer).must_wait():
+            await pacer.wait()
         keys, encoded = await self._read_many(columns)
         if total_size(encoded) <= SLICE_BYTES:
             return self._decode_all(keys, encoded)

@@ -274,6 +274,8 @@ class Pipeline(Generic[V]):
             raise_failed(_errors(operations), failures, len(operations), "operations")
 
     async def _send_slice(self, operations: Sequence[_Operation]) -> None:
+        if self._router.pacer.must_wait():
+            await self._router.pacer.wait()
         # A load may have begun since an operation was queued.
         self._flights.outdate_each(one.key for one in operations if one.is_write)
         deadline = self._router.deadline()

@@ -421,6 +421,8 @@ class MapAccess:
         """Run a modification on the key's owner; return its result."""
         encoded, partition = self.locate(key)
         seconds, ids = self.seconds(ttl), self.operations
+        if ids and self.router.pacer.must_wait():
+            await self.router.pacer.wait()
         operation, finished_below = (ids.begin(), ids.lowest()) if ids else (0, 0)
         try:
             request = Modify(

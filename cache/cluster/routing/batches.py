@@ -146,6 +146,8 @@ class Batches:
         Returns:
             (number of changed keys, error of each key that has failed for good).
         """
+        if self._router.pacer.must_wait():
+            await self._router.pacer.wait()
         operations, deadline = self._router.operations, self._router.deadline()
         first = operations.begin(len(columns.keys))
         try:

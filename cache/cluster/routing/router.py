@@ -45,6 +45,7 @@ from cache.cluster.replication.operations import (
 from cache.cluster.routing.gather import Reads, Sets
 from cache.cluster.routing.misdirected import is_misdirected
 from cache.cluster.routing.outcomes import NOT_APPLIED, RETRIED, each, gave_up
+from cache.cluster.routing.pacing import Pacer
 from cache.cluster.routing.routes import Route, routes_of
 from cache.cluster.routing.site import Site, TableSource
 from cache.cluster.shared_reads.caller import SharedReader
@@ -116,6 +117,8 @@ class Router:
         self._tables = tables
         self._dispatch = dispatch
         self.operations = operations
+        self.pacer = Pacer()
+        """Writes, loads, locks and `get_many` pass it before they get an operation id and a deadline."""
         self._retries = metrics.counter("router.retries")
         self._backup_reads = metrics.counter("router.backup_reads")
         self._reads = Reads(
@@ -262,6 +265,8 @@ class Router:
         This is the hot path of writes, so the first attempt bypasses the retry loop and may join a batch.
         The three branches are: no shortcut applies; another member owns the key; this member owns it.
         """
+        if self.pacer.must_wait():
+            await self.pacer.wait()
         if self.on_write is not None:
             self.on_write(Set(map_name, partition, key, value, ttl, 0))
         try:
@@ -626,6 +631,8 @@ class Router:
             # A member is notified when an owner dies, but a client has to request the table.
             if isinstance(last, NotOwnerError) or not self.site.member:
                 await self._refresh(deadline)
+            if self.pacer.must_wait():
+                await self.pacer.wait(is_retry=True)
             if (remaining := deadline - self.clock.monotonic()) <= 0:
                 break
             last = None

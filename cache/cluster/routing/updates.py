@@ -53,6 +53,8 @@ class Updates:
         packed = encode_value(list(arguments))
         more = tuple(access.locate(other)[0] for other in others) if others else ()
         ids = access.operations
+        if ids and access.router.pacer.must_wait():
+            await access.router.pacer.wait()
         operation, finished_below = (ids.begin(), ids.lowest()) if ids else (0, 0)
         try:
             request = Execute(

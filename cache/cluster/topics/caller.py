@@ -121,6 +121,8 @@ class ReliableTopic:
         """
         encoded = encode_value(value)
         check_value(encoded, self._router.config.limits.value_bytes_max)
+        if self._router.pacer.must_wait():
+            await self._router.pacer.wait()
         operations = self._router.operations
         operation = operations.begin()
         try:

@@ -13,6 +13,7 @@ from cache.cluster.maps.messages import Many, Outcomes, Value
 from cache.cluster.replication.operations import OperationIds
 from cache.cluster.routing.batches import Batches
 from cache.cluster.routing.columns import Columns
+from cache.cluster.routing.pacing import Pacer
 from cache.cluster.routing.router import Router
 from cache.cluster.wire.messages import CODE_INDETERMINATE, CODE_NOT_OWNER
 from cache.cluster.wire.registry import Reply
@@ -38,6 +39,7 @@ class Owner:
         self.on_write = None
         self.owners = ("ann#1",)
         self.operations = OperationIds(Random(1))
+        self.pacer = Pacer()
         self.asked: list[Any] = []  # Any: map requests
         self._reply = reply
         self._alone = list(alone)

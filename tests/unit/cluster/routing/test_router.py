@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from cache.clock import SystemClock
+from cache.cluster.routing.pacing import Pacer
 from cache.cluster.routing.router import Router
 from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.messages import Done
@@ -27,6 +28,7 @@ def a_router() -> Router:
     router._closed = False
     router._next_table = None
     router._retrying = TopicWaiters()
+    router.pacer = Pacer()
     return cast(Router, router)
 
 

@@ -1,0 +1,69 @@
+"""Spreads a burst of calls over several iterations of the event loop.
+
+An iteration that starts 30,000 writes takes seconds, so the member counts as stalled and rejects them. Their
+retries would fill the next iterations, too, until all calls have timed out or the member is declared dead.
+
+A paced call has no operation id and no deadline yet, so it acts like a task that has started later. Retries
+go first, so a burst slows down while owners reject its calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import Final
+
+UNPACED_MAX: Final = 1024
+"""Maximum number of calls that continue without a wait in one iteration. They take tens of milliseconds."""
+
+RESET_MIN: Final = UNPACED_MAX // 2
+"""Number of calls after which the count restarts. An iteration with fewer calls delays none."""
+
+RELEASED_MIN: Final = 64
+"""Number of calls by which the queue shrinks in one iteration. More would overload busy owners."""
+
+
+class Pacer:
+    """Queues the calls of a burst in their order. Use it as `if pacer.must_wait(): await pacer.wait()`."""
+
+    __slots__ = ("_count", "_first_attempts", "_is_release_due", "_left_count", "_loop", "_retries")
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._count = 0
+        """Calls since the last reset. A reset in each iteration would cost every lone call a callback."""
+        self._is_release_due = False
+        self._retries: deque[asyncio.Future[None]] = deque()
+        self._first_attempts: deque[asyncio.Future[None]] = deque()
+        self._left_count = 0
+        """The length of `_first_attempts` after the last release."""
+
+    def must_wait(self) -> bool:
+        """Count a call or a retry; return whether it must `wait` first."""
+        self._count = count = self._count + 1
+        if count < RESET_MIN:
+            return False
+        if not self._is_release_due:
+            self._loop.call_soon(self._release)
+            self._is_release_due = True
+        return count > UNPACED_MAX
+
+    def wait(self, *, is_retry: bool = False) -> asyncio.Future[None]:
+        """Return a future that resolves when the call may continue."""
+        turn = self._loop.create_future()
+        (self._retries if is_retry else self._first_attempts).append(turn)
+        return turn
+
+    def _release(self) -> None:
+        """Let the next calls continue. The count restarts one iteration later, so that none is overtaken."""
+        retries, first_attempts = self._retries, self._first_attempts
+        if not (retries or first_attempts):
+            self._count, self._is_release_due = 0, False
+            return
+        # Without the new calls, a slow loop with steady traffic would never empty the queue.
+        new_count = min(len(first_attempts) - self._left_count, RESET_MIN)
+        for _ in range(min(RELEASED_MIN + new_count, len(retries) + len(first_attempts))):
+            if not (turn := (retries or first_attempts).popleft()).cancelled():
+                turn.set_result(None)
+        self._left_count = len(first_attempts)
+        self._loop.call_soon(self._release)
