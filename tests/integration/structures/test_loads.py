@@ -445,23 +445,26 @@ async def test_a_reload_without_a_lease_replaces_an_old_value_that_arrived_late(
     assert ["new", "new"] == [await caller, await cluster.member(owner).map("users").get(KEY)]
 
 
-@cluster_test("simulated", size=3, partition_count=8, replica_count=1)
-async def test_a_silent_owner_holds_up_no_load_for_long(cluster: TestCluster) -> None:
+def test_a_silent_owner_holds_up_no_load_for_long(caplog: pytest.LogCaptureFixture) -> None:
     """The source of the values is fine: its callers get one, which the next caller may load again."""
-    _, owner, (first, _) = await _placed(cluster)
-    loads = Loads()
-    await cluster.pause(owner)
-    began_at = cluster.now()
 
-    near = node_of(cluster, first).map("near", near_cache=NearCache())
-    key = next(key for key in "abcdefghijk" if near.owner_of(key) == cluster.member(owner).id)
-    callers = [_get(cluster, first, loads) for _ in range(10)]
-    reader = run_on(cluster, first, lambda: near.get_or_set(key, loads.on(first)))
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (first, _) = await _placed(cluster)
+        loads = Loads()
+        await cluster.pause(owner)
+        began_at = cluster.now()
 
-    assert ["loaded"] * 11 == await asyncio.gather(reader, *callers)
-    assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
-    assert 2 == len(loads.started)
-    await cluster.resume(owner)
+        near = node_of(cluster, first).map("near", near_cache=NearCache())
+        key = next(key for key in "abcdefghijk" if near.owner_of(key) == cluster.member(owner).id)
+        callers = [_get(cluster, first, loads) for _ in range(10)]
+        reader = run_on(cluster, first, lambda: near.get_or_set(key, loads.on(first)))
+
+        assert ["loaded"] * 11 == await asyncio.gather(reader, *callers)
+        assert cluster.now() - began_at <= UNRESPONSIVE_OWNER_TIMEOUT + 0.01
+        assert 2 == len(loads.started) == caplog.text.count("cache.loaded_not_stored")
+        await cluster.resume(owner)
+
+    run_cluster(scenario, size=3, partition_count=8, replica_count=1)
 
 
 @cluster_test("simulated", size=3, partition_count=8, replica_count=1, gossip=GossipConfig())
