@@ -361,7 +361,7 @@ def _problems(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -
         todo = "Load them again. A higher replica_count or write_quorum makes it rarer."
         yield _problem("act", title, detail, todo)
     if seconds := max((one.get("missing_dump_seconds", 0.0) for one in samples), default=0.0):
-        detail = "Its entries are absent, and new counters fail."
+        detail = "Its entries are absent. Its counters fail, or restart if their ttl is short."
         todo = f"Start all hosts now. The dump becomes invalid in {span(seconds)} at the latest."
         yield _problem("act", "The dump of a stopped host is missing.", detail, todo)
     if halted := _halted(picture):
@@ -373,7 +373,7 @@ def _problems(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -
         yield _problem("look", f"The store of {names} fails.", detail, "Check the database.")
     if names := listed([one["name"] for one in samples if one.get("is_clock_wrong")]):
         detail = "Maps use the cluster's time. Durable work may wait until most hosts agree."
-        todo = "Repair the host's time service."
+        todo = "Repair the host's time service. With only two hosts, the other clock may be the wrong one."
         yield _problem("look", f"The clock of {names} is wrong.", detail, todo)
     for event in _recent(picture, "healed")[:1]:
         if count := len(event["dropped"]):
