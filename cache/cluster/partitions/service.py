@@ -50,6 +50,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 from cache.logs import GuardedLogger
 from cache.metrics import Metrics
+from cache.retries import Backoff
 
 logger = GuardedLogger(__name__)
 
@@ -57,6 +58,9 @@ WERE_LEAVING: Final = ": their holders were leaving, so dumps may have the entri
 
 CALL_TIMEOUT: Final = 1.0
 """Timeout of one table request in seconds. Failed requests are retried."""
+
+PUSH_TIMEOUTS: Final = Backoff(first=CALL_TIMEOUT, longest=30.0)
+"""Seconds that a member has to confirm a table. They double, because retries would fill a narrow link."""
 
 SHARE_TIMEOUT: Final = 0.25
 """Seconds that a leave waits for responses to its table. A stalled member reads the table when it resumes."""
@@ -934,6 +938,7 @@ class PartitionService:
                 self._scope.spawn(self._push(member), name=f"push.{member.id}")
 
     async def _push(self, member: Member) -> None:
+        attempt = 1
         try:
             while self._confirmed.get(member.id) is not self.table:
                 current = self._membership.member(member.id)
@@ -941,17 +946,20 @@ class PartitionService:
                     return
                 if not self.is_in_view(member.id):
                     return
-                if not await self._push_once(current):
+                if await self._push_once(current, PUSH_TIMEOUTS.pause(attempt)):
+                    attempt = 1
+                else:
+                    attempt += 1
                     await asyncio.sleep(RETRY_INTERVAL)
         finally:
             self._pushing.pop(member.id, None)
 
-    async def _push_once(self, member: Member) -> bool:
+    async def _push_once(self, member: Member, timeout: float = CALL_TIMEOUT) -> bool:
         """Send the table to a member: only the changes if its current table is known, otherwise all."""
         table, base = self.table, self._confirmed.get(member.id)
         message = self._updates.message(table, base)
         try:
-            response = await self._rpc.call(member.address, message, timeout=CALL_TIMEOUT)
+            response = await self._rpc.call(member.address, message, timeout=timeout)
         except CacheError as error:
             logger.debug("partitions.push_failed member=%s error=%s", member.id, error)
             return False
@@ -963,7 +971,7 @@ class PartitionService:
             self._seen.clear()
             self._wake.set()
         self._confirmed.pop(member.id, None)
-        return base is not None and await self._push_once(member)
+        return base is not None and await self._push_once(member, timeout)
 
     async def _release(self, owner: MemberId, partitions: list[int]) -> None:
         table = self.table

@@ -46,7 +46,7 @@ class Window:
         self._bytes = 0
         self._in_flight = 0
         """Bytes in flight, with large messages counted in full."""
-        self._in_flight_max = 4.0 * chunk_bytes
+        self._in_flight_max = float(chunk_bytes)
         """Bytes that the link delivers in `QUEUE_SECONDS`, as measured by the last response."""
         self._gate = asyncio.Lock()
         """Held by the next sender. It stays locked after the last sender while the window is full."""
@@ -68,9 +68,13 @@ class Window:
             self._gate.release()
         now = response.get_loop().time
         sent_at, queued = now(), self._in_flight
-        response.add_done_callback(
-            lambda _: self._remove(size, queued / max(now() - sent_at, 1e-6))
-        )
+
+        def measure(_: object) -> None:
+            # A failed link has delivered nothing, and the same window would make its successor fail, too.
+            has_arrived = not response.cancelled() and response.exception() is None
+            self._remove(size, queued / max(now() - sent_at, 1e-6) if has_arrived else 0.0)
+
+        response.add_done_callback(measure)
 
     def timeout(self, size: int) -> float:
         """Return the seconds that a further message of `size` bytes may take."""

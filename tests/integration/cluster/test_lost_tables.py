@@ -15,6 +15,7 @@ import pytest
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.membership.members import Member
+from cache.cluster.partitions.service import CALL_TIMEOUT
 from cache.cluster.partitions.table import Row, Table
 from cache.errors import CacheError
 from cache.testing import TestCluster, run_cluster
@@ -53,9 +54,9 @@ def withhold_table(
             if not found.done() and is_elsewhere and after.owner and change(before, after):
                 found.set_result((indexes[after.owner], partition))
 
-    async def push_to_one(member: Member) -> bool:
+    async def push_to_one(member: Member, timeout: float = CALL_TIMEOUT) -> bool:
         is_withheld = found.done() and indexes.get(member.id) != (receiver or found.result()[0])
-        return not is_withheld and await push(member)
+        return not is_withheld and await push(member, timeout)
 
     service.subscribe(on_table)
     service._push_once = push_to_one  # type: ignore[method-assign]

@@ -10,10 +10,11 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import Node
+from cache.cluster import GossipConfig, Node
 from cache.cluster.replication.comparing import DIGEST_BATCH
 from cache.cluster.replication.copying import Copier
 from cache.cluster.replication.messages import FetchEntries
+from cache.cluster.replication.window import BANDWIDTH_MIN
 from cache.codec import encode_key
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, replicas_of_first
@@ -113,6 +114,30 @@ async def test_a_confirmation_that_waits_behind_large_replies_removes_no_replica
     await cluster.member(owner).run(read_and_write)
 
     assert table == node.partition_table()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("partition_count", "value_bytes"), [(4, 10_000), (1024, 1_000)])
+def test_the_slowest_supported_link_carries_each_entry_once(
+    partition_count: int, value_bytes: int
+) -> None:
+    """Tables queue behind the chunks and time out. Their retries must leave room for the entries."""
+    seconds = 50
+    count = seconds * BANDWIDTH_MIN // value_bytes
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.remove_member(1)
+        await (
+            cluster.member(0).map("users").set_many(dict.fromkeys(range(count), bytes(value_bytes)))
+        )
+        cluster.link(0, 1, bandwidth=BANDWIDTH_MIN)
+
+        await cluster.restart(1)
+        await cluster.wait_for_convergence(timeout=3 * seconds)
+
+        assert count == (await cluster.member(0).inspect("stats"))["repair.keys_sent"]
+
+    run_cluster(scenario, size=2, partition_count=partition_count, gossip=GossipConfig())
 
 
 @pytest.mark.slow
