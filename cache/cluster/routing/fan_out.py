@@ -74,6 +74,8 @@ class FanOut:
             IndeterminateError: some keys were removed, or may have been.
         """
         # Any: a map request about these partitions.
+        if self._router.pacer.must_wait():
+            await self._router.pacer.wait()
         operations, progress = self._router.operations, _Progress()
         first = operations.begin(self._partition_count)
         try:

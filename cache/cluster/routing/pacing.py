@@ -4,7 +4,7 @@ An iteration that starts 30,000 writes takes seconds, so the member counts as st
 retries would fill the next iterations, too, until all calls have timed out or the member is declared dead.
 
 A paced call has no operation id and no deadline yet, so it acts like a task that has started later. Retries
-go first, so a burst slows down while owners reject its calls.
+have a queue of their own. They slow a burst down while owners reject its calls, but hold up no other call.
 """
 
 from __future__ import annotations
@@ -14,13 +14,16 @@ from collections import deque
 from typing import Final
 
 UNPACED_MAX: Final = 1024
-"""Maximum number of calls that continue without a wait in one iteration. They take tens of milliseconds."""
+"""Maximum number of calls that start in one iteration. They block the loop for tens of milliseconds."""
 
 RESET_MIN: Final = UNPACED_MAX // 2
 """Number of calls after which the count restarts. An iteration with fewer calls delays none."""
 
-RELEASED_MIN: Final = 64
-"""Number of calls by which the queue shrinks in one iteration. More would overload busy owners."""
+RELEASED_EXTRA: Final = 64
+"""Maximum number of calls by which the queue shrinks in one iteration. More would overload busy owners."""
+
+RETRIES_MAX: Final = 128
+"""Maximum number of waiting retries that continue in one iteration. A full link would reject more again."""
 
 
 class Pacer:
@@ -55,15 +58,21 @@ class Pacer:
         return turn
 
     def _release(self) -> None:
-        """Let the next calls continue. The count restarts one iteration later, so that none is overtaken."""
+        """Let the next calls continue. The count restarts once no call waits."""
         retries, first_attempts = self._retries, self._first_attempts
-        if not (retries or first_attempts):
-            self._count, self._is_release_due = 0, False
-            return
-        # Without the new calls, a slow loop with steady traffic would never empty the queue.
+        # One call leaves for each that has arrived, so neither a slow loop nor retries make the queue grow.
         new_count = min(len(first_attempts) - self._left_count, RESET_MIN)
-        for _ in range(min(RELEASED_MIN + new_count, len(retries) + len(first_attempts))):
-            if not (turn := (retries or first_attempts).popleft()).cancelled():
-                turn.set_result(None)
+        extra_count = max(0, RELEASED_EXTRA - len(retries))
+        _resolve(retries, RETRIES_MAX)
+        _resolve(first_attempts, new_count + extra_count)
         self._left_count = len(first_attempts)
-        self._loop.call_soon(self._release)
+        if retries or first_attempts:
+            self._loop.call_soon(self._release)
+        else:
+            self._count, self._is_release_due = 0, False
+
+
+def _resolve(turns: deque[asyncio.Future[None]], count: int) -> None:
+    for _ in range(min(count, len(turns))):
+        if not (turn := turns.popleft()).cancelled():
+            turn.set_result(None)

@@ -52,6 +52,24 @@ def test_a_burst_of_writes_lets_the_event_loop_run(name: str) -> None:
     run_cluster(scenario, size=1, partition_count=8)
 
 
+@pytest.mark.parametrize("name", ["clear", "invalidate_tags"])
+def test_a_removal_waits_for_the_burst_before_it(name: str) -> None:
+    async def burst(node: Node) -> None:
+        shop = node.map("shop")
+        writes = [shop.set(key, 1, tags=["all"]) for key in range(3 * UNPACED_MAX)]
+
+        await asyncio.gather(
+            *writes, shop.clear() if name == "clear" else shop.invalidate_tags("all")
+        )
+
+        assert 0 == await shop.size()
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).run(burst)
+
+    run_cluster(scenario, size=1, partition_count=8)
+
+
 @pytest.mark.parametrize("name", ["incr", "ttl"])
 def test_the_retries_of_a_burst_do_not_stall_their_member(name: str) -> None:
     """The link rejects most first attempts. Only the retries of `ttl` are paced."""

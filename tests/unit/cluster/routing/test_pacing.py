@@ -4,13 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cache.cluster.routing.pacing import RELEASED_MIN, RESET_MIN, UNPACED_MAX, Pacer
-
-
-async def next_iteration() -> None:
-    done = asyncio.get_running_loop().create_future()
-    done.get_loop().call_soon(done.set_result, None)
-    await done
+from cache.cluster.routing.pacing import RELEASED_EXTRA, RESET_MIN, UNPACED_MAX, Pacer
 
 
 def call(pacer: Pacer, count: int) -> list[asyncio.Future[None]]:
@@ -23,7 +17,7 @@ async def test_steady_calls_never_wait() -> None:
 
     for _ in range(10):
         assert [] == call(pacer, RESET_MIN)
-        await next_iteration()
+        await asyncio.sleep(0)
 
 
 async def test_a_burst_continues_in_order_and_in_small_groups() -> None:
@@ -32,9 +26,9 @@ async def test_a_burst_continues_in_order_and_in_small_groups() -> None:
     for place, turn in enumerate(turns):
         turn.add_done_callback(lambda _, place=place: order.append(place))  # type: ignore[misc]  # a default
 
-    await turns[RESET_MIN + RELEASED_MIN]
+    await turns[RESET_MIN + RELEASED_EXTRA]
 
-    assert sum(turn.done() for turn in turns) <= RESET_MIN + 3 * RELEASED_MIN
+    assert sum(turn.done() for turn in turns) <= RESET_MIN + 3 * RELEASED_EXTRA
     await turns[-1]
     assert list(range(2 * UNPACED_MAX)) == order
 
@@ -63,8 +57,29 @@ async def test_the_queue_empties_although_new_calls_keep_arriving() -> None:
     call(pacer, 2 * UNPACED_MAX)
     waiting_counts = []
 
-    for _ in range(2 * UNPACED_MAX // RELEASED_MIN):
-        waiting_counts.append(len(call(pacer, 4 * RELEASED_MIN)))
-        await next_iteration()
+    for _ in range(2 * UNPACED_MAX // RELEASED_EXTRA):
+        waiting_counts.append(len(call(pacer, 4 * RELEASED_EXTRA)))
+        await asyncio.sleep(0)
 
-    assert (4 * RELEASED_MIN, 0) == (waiting_counts[0], waiting_counts[-1])
+    assert (4 * RELEASED_EXTRA, 0) == (waiting_counts[0], waiting_counts[-1])
+
+
+async def test_a_task_that_writes_without_a_pause_waits_once_for_many_calls() -> None:
+    pacer, wait_count = Pacer(), 0
+
+    for _ in range(10 * (UNPACED_MAX + 1)):
+        if pacer.must_wait():
+            wait_count += 1
+            await pacer.wait()
+
+    assert 10 == wait_count
+
+
+async def test_waiting_retries_hold_up_no_new_call() -> None:
+    pacer = Pacer()
+    retries = [pacer.wait(is_retry=True) for _ in range(10 * UNPACED_MAX) if pacer.must_wait()]
+
+    (turn,) = call(pacer, 1)
+    await asyncio.sleep(0)
+
+    assert (True, False) == (turn.done(), retries[-1].done())
