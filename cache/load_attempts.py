@@ -151,14 +151,14 @@ class Attempt(ABC):
     async def _keep_renewing(self, pause: float) -> None:
         while True:
             await asyncio.sleep(pause)
-            pause = RENEW_SECONDS
-            try:
-                is_held = await self._renew(current_waits().marks())
-            except CacheError:
-                continue  # The lease may expire before the next renewal, which is safe.
-            if not is_held:
-                self._flights.outdate_current(self._key)
-                return
+            next_at = self._loop.time() + RENEW_SECONDS
+            with suppress(
+                CacheError
+            ):  # The lease may expire before the next renewal, which is safe.
+                if not await self._renew(current_waits().marks()):
+                    self._flights.outdate_current(self._key)
+                    return
+            pause = next_at - self._loop.time()  # A timeout leaves no pause.
 
     @abstractmethod
     async def _request(self, min_ttl: float) -> bytes | None:

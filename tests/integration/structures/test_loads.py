@@ -769,6 +769,27 @@ async def test_a_load_without_a_lease_is_shared_only_while_the_owner_is_silent(
     assert ["old", "new"] == list(await asyncio.gather(early, late))
 
 
+@cluster_test("simulated", size=3, partition_count=8, gossip=ClusterConfig.wan().gossip)
+async def test_a_load_without_a_lease_notices_an_owner_that_resumes_after_a_failed_renewal(
+    cluster: TestCluster,
+) -> None:
+    _, owner, (first, second) = await _placed(cluster)
+    old = Loads("old", released=False)
+    await cluster.pause(owner)
+    early = _get(cluster, first, old)
+    await _begun(cluster, old)
+    await cluster.sleep(ClusterConfig().operation_timeout + 0.1)
+    await cluster.resume(owner)
+
+    await cluster.member(second).map("users").delete(KEY)
+    await cluster.sleep(RENEW_SECONDS / 4)
+    late = _get(cluster, first, Loads("new"))
+    await cluster.sleep(RENEW_SECONDS / 4)
+    old.released.set()
+
+    assert ["old", "new"] == list(await asyncio.gather(early, late))
+
+
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_no_later_call_joins_the_load_of_a_caller_that_has_stopped_waiting(
     cluster: TestCluster,
