@@ -279,7 +279,10 @@ class FactoryRelay:
                     outcome: Outcome = run_factory(self._factory)
             except Exception as raised:  # noqa: BLE001  # it reaches the caller through the cache
                 outcome = raised
-            self._loop.call_soon_threadsafe(_settle, request, outcome)
+            with suppress(
+                RuntimeError
+            ):  # The loop is closed, which the call reports as `ClosedError`.
+                self._loop.call_soon_threadsafe(_settle, request, outcome)
 
     def _next_request(self) -> asyncio.Future[Outcome] | None:
         while True:

@@ -20,6 +20,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from cache import cached
 from cache import open as open_cache
 from cache.background import LoopThread, loop_thread, submit, wait_for
 from cache.cluster import ClusterConfig
@@ -856,6 +857,28 @@ def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
 
     with pytest.raises(ClosedError):
         wait_for(call)
+
+
+@pytest.mark.parametrize("is_decorated", [False, True])
+def test_a_function_may_outlast_the_event_loop_of_its_cache(is_decorated: bool) -> None:
+    """The member of a gunicorn worker leaves at a reload, although a slow request is still running."""
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever)
+    thread.start()
+    shop = SyncCache(ClusterCache(ClusterConfig.local(bind="127.0.0.1:0"), "shop"), loop=loop)
+
+    def report() -> str:
+        shop.close()
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()
+        return "done"
+
+    if is_decorated:
+        assert "done" == cached(shop, ttl=60, key="report")(report)()
+    else:
+        with pytest.raises(ClosedError):
+            shop.get_or_set("report", report)
 
 
 def test_a_full_stack_is_not_reported_as_a_closed_cache() -> None:
