@@ -347,7 +347,8 @@ class Leaving:
         self._replication.budget.remove_share_floor()
         logger.warning(
             "leaving.few_members staying=%d needed=%d: entries beyond their limits may be evicted."
-            " Start the new members first, stop all members together, or give data=false to those that stay",
+            " If fewer members will run than are needed, leave a quarter of each limit free. Otherwise start"
+            " the new members first, stop all members together, or give data=false to those that stay",
             *(len(staying), needed),
         )
 
