@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from cache.cli.options import Target, json_option, target_options
-from cache.cli.outcome import NOT_FOUND, say, say_json
+from cache.cli.outcome import NOT_FOUND, say, say_json, warn
 from cache.cli.requests import call_member, observe
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 
@@ -84,6 +84,11 @@ async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: b
             if for_restart and not unfinished:
                 restart = (await members.observer.overview())["restart"]
                 unfinished = "" if restart["safe"] else restart["why"]
+            if not unfinished and status.get("missing_dump_seconds"):
+                warn(
+                    "the dump of a stopped host is missing, so its entries are absent and counters can"
+                    " restart; start all hosts before you send traffic"
+                )
         except ClosedError:
             unfinished = "the member is starting or stopping"
         except (UnavailableError, IndeterminateError):  # The process may not listen yet.

@@ -558,6 +558,15 @@ def test_a_host_without_data_is_ready_only_on_request(
     assert (code, bool(code)) == (result.exit_code, "--no-data" in result.output)
 
 
+@pytest.mark.parametrize("seconds", [0.0, 300.0])
+def test_a_ready_member_warns_of_a_missing_dump(fake: type[FakeClient], seconds: float) -> None:
+    fake.results["status"] = {"settled": True, "missing_dump_seconds": seconds}
+
+    result = run("ready")
+
+    assert (0, seconds > 0) == (result.exit_code, "start all hosts" in result.output)
+
+
 def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
     fake.results["status"] = ClosedError("node a is starting; wait until it serves")
 
