@@ -281,6 +281,8 @@ class Offer(WireMessage, frozen=True, tag=50):
     """Operation records for the keys of `entries`."""
     evictions: Evictions | None = None
     """Evictions from a dump, which the owner repeats. Such an offer has no entries."""
+    corrects_ttls: bool = False
+    """Whether the entries only give the time that their versions have left. They then have no values."""
 
 
 class RetireBackup(WireMessage, frozen=True, tag=52):

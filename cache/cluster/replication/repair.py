@@ -36,11 +36,12 @@ from cache.cluster.replication.differences import Key, by_map, difference
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.merger import Merger
 from cache.cluster.replication.merges import MergeReport, Merges
-from cache.cluster.replication.messages import Evictions, KeyVersion, Offer
+from cache.cluster.replication.messages import EntryRecord, Evictions, KeyVersion, Offer
 from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.replication.settler import Settler
+from cache.cluster.replication.transit import lifetime_of, shortened
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.messages import Done
@@ -113,7 +114,7 @@ class Repair:
         self._scope.spawn(self._offer_orphans(), name="offer_orphans")
 
     def _on_table(self, old: Table, new: Table) -> None:
-        self._delayed_ttls.keep(self._replication.owned)
+        self._delayed_ttls.keep(self._replication.replicas)
         self._replication.windows.keep(new.addresses.values())
         self._replication.round_trips.keep(new.addresses.values())
         self._table_changed.set()
@@ -370,6 +371,7 @@ class Repair:
                 await asyncio.gather(*(self._offer_each(queue) for _ in orphans[:OFFERS_AT_ONCE]))
             else:
                 self.may_have_unmerged = self.merges.is_merging
+            await self._offer_each(iter(self._delayed_ttls.partitions()))  # Also as a backup.
             if orphans and self.orphans():
                 await asyncio.sleep(RETRY_INTERVAL)
                 self._offers_due.set()
@@ -377,9 +379,28 @@ class Repair:
     async def _offer_each(self, partitions: Iterator[int]) -> None:
         for partition in partitions:
             try:
+                await self._correct_ttls(partition)
                 await self._offer(partition)
             except CacheError as error:
                 logger.debug("repair.offer_failed partition=%d error=%s", partition, error)
+
+    async def _correct_ttls(self, partition: int) -> None:
+        """Tell the next owner of a partition when the keys expire that this member has replicated late.
+
+        The next owner may have them from the late replica, and no comparison would show that.
+        """
+        replica, now = self._replication.replicas.get(partition), self._clock.monotonic
+        if replica is None or partition in self._replication.owned:
+            return
+        for address in self._delayed_ttls.addresses(partition):
+            late = self._delayed_ttls.take(partition, address)
+            try:
+                for records in chunks(replica, late, self._config.chunk_bytes, now):
+                    lifetimes = list(map(lifetime_of, records))
+                    await self.bring(Offer(partition, lifetimes, [], corrects_ttls=True))
+            except CacheError:
+                self._delayed_ttls.note(partition, address, late)
+                raise
 
     async def _offer(self, partition: int) -> None:
         table = self._replication.partitions.table
@@ -444,6 +465,9 @@ class Repair:
 
     async def _on_offer(self, message: Offer, peer: Peer) -> Reply:
         ownership = self._replication.serve(message.partition, merging=True)
+        if message.corrects_ttls:
+            self._shorten_ttls(ownership, message.entries)
+            return Done()
         if peer.member != self._replication.member:
             self._replication.has_received_entries = True
         if message.evictions is not None:
@@ -456,6 +480,16 @@ class Repair:
         if writes:
             await after(None, *writes)
         return Done()
+
+    def _shorten_ttls(self, ownership: Ownership, lifetimes: Sequence[EntryRecord]) -> None:
+        now, entry = self._clock.monotonic(), ownership.replica.entry
+        changes = [
+            (one.map, one.key, shorter)
+            for one in lifetimes
+            if (shorter := shortened(entry(one.map, one.key), one, now)) is not None
+        ]
+        if changes:
+            self._commits.commit(ownership, changes, merging=True, needs_quorum=False)
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):

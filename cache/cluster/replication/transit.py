@@ -7,6 +7,7 @@ A time to live is sent as seconds remaining, so every delay extends it. Rules:
   receiver's time to live.
 * A time counts only if the next request is slow, too. A single one may include a stall of either member.
 * The sender records unconfirmed keys, because a comparison sees versions but not expiry times.
+  If it loses the partition, it tells the next owner when those keys expire.
 * A member that fetches entries counts from the start of its request, so they never live too long.
 """
 
@@ -16,10 +17,12 @@ from collections.abc import Container, Iterable
 from itertools import chain, repeat
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.cluster.ids import Address
 from cache.cluster.replication.differences import Key
-from cache.cluster.replication.entries import for_each
-from cache.cluster.replication.messages import CopyEntries
+from cache.cluster.replication.entries import Entry, for_each
+from cache.cluster.replication.messages import CopyEntries, EntryRecord
 from cache.cluster.wire.messages import NEVER
 
 TRANSIT_MAX: Final = 0.5
@@ -44,6 +47,14 @@ class DelayedTtls:
     def take(self, partition: int, address: Address) -> list[Key]:
         """Remove and return the keys that must be resent."""
         return list(self._keys.pop((partition, address), ()))
+
+    def partitions(self) -> list[int]:
+        """Return the partitions that have such keys."""
+        return list(dict.fromkeys(partition for partition, _ in self._keys))
+
+    def addresses(self, partition: int) -> list[Address]:
+        """Return the addresses that have such keys of a partition."""
+        return [address for one, address in self._keys if one == partition]
 
     def keep(self, partitions: Container[int]) -> None:
         """Keep only `partitions`. Addresses stay, because a member may return with its replica."""
@@ -87,6 +98,20 @@ def expiring_keys(message: CopyEntries) -> list[Key]:
     ttls = for_each(message.ttls, len(message.keys))
     columns = zip(names, message.keys, message.values, ttls, strict=True)
     return [(name, key) for name, key, value, ttl in columns if is_expiring(value, ttl)]
+
+
+def lifetime_of(record: EntryRecord) -> EntryRecord:
+    """Return a record without its value. Its `ttl` is the time that the value has left, or 0."""
+    return replace(record, value=None, ttl=0.0 if record.value is None else record.ttl)
+
+
+def shortened(held: Entry | None, lifetime: EntryRecord, now: float) -> Entry | None:
+    """Return `held` with the expiry of `lifetime`, or None unless it is that version and lives too long."""
+    if held is None or held.value is None or held.version != (lifetime.hlc, lifetime.origin):
+        return None
+    expires_at = now + lifetime.ttl
+    is_shorter = lifetime.ttl != NEVER and expires_at < held.expires_at
+    return Entry(held.value, *held.version, expires_at) if is_shorter else None
 
 
 def is_expiring(value: bytes | None, ttl: float) -> bool:

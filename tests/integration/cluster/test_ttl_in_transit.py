@@ -200,6 +200,34 @@ async def test_writes_that_reach_a_removed_backup_late_are_corrected(cluster: Te
         assert cluster.now() + left <= written_at + TTL + TRANSIT_MAX
 
 
+@pytest.mark.parametrize("size", [3, 4, 5])
+@pytest.mark.sim
+def test_a_former_owner_corrects_the_writes_that_it_has_replicated_late(size: int) -> None:
+    """Writes wait for a paused backup. A split then promotes it, and its side wins the merge."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        users = cluster.member(owner).map("users")
+        replicas = node_of(cluster, owner).partition_table().rows[0].replicas
+        backup = next(one.index for one in cluster.members if one.id == replicas[1])
+        await cluster.pause(backup)
+        written_at = cluster.now()
+        writing = asyncio.ensure_future(users.set_many(dict.fromkeys(KEYS, 1), ttl=TTL))
+        await cluster.sleep(0.8)
+        cluster.isolate(owner)
+        await cluster.resume(backup)
+        await asyncio.gather(writing, cluster.sleep(5.0))
+        assert min(await _ends(cluster, backup)) > written_at + TTL + TRANSIT_MAX
+
+        cluster.heal()
+        await cluster.wait_for_convergence()
+        await cluster.sleep(2.0)
+
+        assert await _ends(cluster, backup) == pytest.approx([written_at + TTL] * 2, abs=0.1)
+
+    run_cluster(scenario, world="simulated", size=size, partition_count=1)
+
+
 async def _pause_during(cluster: TestCluster, index: int, kind: type) -> None:
     """Pause a member while its next requests of this type await their responses."""
     rpc = node_of(cluster, index)._rpc

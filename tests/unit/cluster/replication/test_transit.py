@@ -1,9 +1,13 @@
-"""Response times of other members."""
+"""Response times of other members, and corrections of times to live."""
 
 from __future__ import annotations
 
+import pytest
+
 from cache.cluster.ids import Address
-from cache.cluster.replication.transit import RoundTrips, is_expiring
+from cache.cluster.replication.entries import Entry
+from cache.cluster.replication.messages import EntryRecord
+from cache.cluster.replication.transit import RoundTrips, is_expiring, lifetime_of, shortened
 from cache.cluster.wire.messages import NEVER
 
 FAR, NEAR = Address("far:1"), Address("near:1")
@@ -40,3 +44,27 @@ def test_only_a_live_entry_with_a_time_to_live_is_resent_after_a_delay() -> None
     entries = [(b"value", 60.0), (b"value", NEVER), (None, 60.0)]
 
     assert [True, False, False] == [is_expiring(*entry) for entry in entries]
+
+
+@pytest.mark.parametrize(
+    ("value", "hlc", "ttl", "expires_at"),
+    [
+        (b"v", 7, 3.0, 103.0),
+        (None, 7, 600.0, 100.0),
+        (b"v", 7, 20.0, None),
+        (b"v", 7, NEVER, None),
+        (b"v", 6, 3.0, None),
+        (None, 8, 600.0, None),
+    ],
+    ids=["earlier", "expired", "later", "never", "older version", "newer version"],
+)
+def test_a_former_owner_can_only_shorten_the_life_of_its_own_version(
+    value: bytes | None, hlc: int, ttl: float, expires_at: float | None
+) -> None:
+    lifetime = lifetime_of(EntryRecord("users", b"k", value, hlc, 1, ttl))
+
+    entry = shortened(Entry(b"v", 7, 1, 110.0), lifetime, 100.0)
+
+    assert expires_at == (entry and entry.expires_at)
+    assert entry is None or (b"v", (7, 1)) == (entry.value, entry.version)
+    assert shortened(Entry(None, 7, 1, 700.0), lifetime, 100.0) is None
