@@ -25,6 +25,7 @@ from cache.cluster.replication.messages import RetireBackup
 from cache.cluster.replication.ownership import Unconfirmed
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService
+from cache.cluster.routing.pacing import Pacer
 from cache.coroutines import run_at_once
 from cache.errors import CacheError
 from cache.exits.deadline import STEP_TIMEOUT, ExitDeadline
@@ -93,6 +94,7 @@ class Leaving:
         map_owner: MapOwner,
         consensus: ConsensusService,
         dumps: Dumps,
+        pacer: Pacer,
     ) -> None:
         self._membership = membership
         self._replication = replication
@@ -103,6 +105,7 @@ class Leaving:
         self._through = map_owner.through
         self._consensus = consensus
         self._dumps = dumps
+        self._pacer = pacer
         self._is_unconfirmed = False
         """Whether the leave ends without the confirmation of `_may_leave`. No other replica counts then."""
         self._idle: asyncio.Task[None] | None = None
@@ -190,8 +193,8 @@ class Leaving:
     async def hand_over(self) -> DrainReceipt:
         """Migrate all replicas within `config.leave_timeout`, then leave the cluster.
 
-        1. Report the close. Flush the write-behind queues. Wait until the owners have the queues that a
-           merge has left here, and until the members that stay serve and have enough memory.
+        1. Report the close, and start the paced calls. Flush the write-behind queues. Wait until the owners
+           have those that a merge has left here, and until the members that stay serve and have room.
         2. Announce the leave, so that the coordinator moves the partitions. Serve until they have moved.
         3. Wait for the running writes to stores. Dump the entries that no member took.
         4. Stop serving. Flush the write-behind queues again if no member or dump has taken them.
@@ -203,8 +206,8 @@ class Leaving:
         held = [replica for replica in replicas.values() if replica.entry_count]
         keys = sum(replica.live_total(started_at) for replica in held) - self._behind.queued()
         timeout = self._reserve_time()
-        deadline = started_at + timeout
-        footprint = self._begin_closing()
+        deadline, footprint = started_at + timeout, self._begin_closing()
+        await self._pacer.flush(timeout / 4)
         # Flush the write-behind queues for up to half of the time. The rest moves with its partition.
         await self._behind.flush((started_at + deadline) / 2, is_last_chance=False)
         await self._until_queues_offered((started_at + deadline) / 2)

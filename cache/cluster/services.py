@@ -334,10 +334,12 @@ def _build_upper_layers(
     dumps = _dumps(context, membership, replication, repair, timekeeping, map_owner.through)
     upkeep.on_resume, upkeep.rescan_siblings = dumps.resume, context.finder.rescan
     partitions.set_fill_gauge(lambda: dumps.writer.footprint().fill(replication.config))
-    leaving = Leaving(membership, replication, repair, context.finder, map_owner, consensus, dumps)
     memory, rng = context.environment.shared_memory, context.environment.seed("inboxes")
     shared_reader = SharedReader(replication, membership, memory, rng, metrics)
     router = _router(context, replication, map_owner, shared_reader)
+    leaving = Leaving(
+        membership, replication, repair, context.finder, map_owner, consensus, dumps, router.pacer
+    )
     topics = TopicService(membership=membership, rpc=context.rpc, scope=scope, metrics=metrics)
     map_owner.register(TopicOwner(replication, commits, map_owner.changes, metrics).handlers)
     _serve_clients(context, partitions, replication)

@@ -4,7 +4,8 @@ An iteration that starts 30,000 writes takes seconds, so the member counts as st
 retries would fill the next iterations, too, until all calls have timed out or the member is declared dead.
 
 A paced call has no operation id and no deadline yet, so it acts like a task that has started later. Retries
-have a queue of their own. They slow a burst down while owners reject its calls, but hold up no other call.
+have a queue of their own, so those to a hung owner hold up no other call. A call that arrives just as the
+queue empties can overtake the last ones. Keeping it behind them would pace steady traffic for ever.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ RETRIES_MAX: Final = 128
 
 
 class Pacer:
-    """Queues the calls of a burst in their order. Use it as `if pacer.must_wait(): await pacer.wait()`."""
+    """Queues the calls of a burst. Use it as `if pacer.must_wait(): await pacer.wait()`."""
 
     __slots__ = ("_count", "_first_attempts", "_is_release_due", "_left_count", "_loop", "_retries")
 
@@ -57,14 +58,21 @@ class Pacer:
         (self._retries if is_retry else self._first_attempts).append(turn)
         return turn
 
+    async def flush(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds until the calls that wait now have started.
+
+        A leave does that first. Those calls would fail during its dump, and their retries would slow it.
+        """
+        if self._first_attempts and timeout > 0:
+            await asyncio.wait([self.wait()], timeout=timeout)
+
     def _release(self) -> None:
         """Let the next calls continue. The count restarts once no call waits."""
         retries, first_attempts = self._retries, self._first_attempts
-        # One call leaves for each that has arrived, so neither a slow loop nor retries make the queue grow.
+        # One call leaves for each that has arrived, so the queue shrinks under steady traffic, too.
         new_count = min(len(first_attempts) - self._left_count, RESET_MIN)
-        extra_count = max(0, RELEASED_EXTRA - len(retries))
         _resolve(retries, RETRIES_MAX)
-        _resolve(first_attempts, new_count + extra_count)
+        _resolve(first_attempts, new_count + RELEASED_EXTRA)
         self._left_count = len(first_attempts)
         if retries or first_attempts:
             self._loop.call_soon(self._release)

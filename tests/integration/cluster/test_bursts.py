@@ -70,6 +70,23 @@ def test_a_removal_waits_for_the_burst_before_it(name: str) -> None:
     run_cluster(scenario, size=1, partition_count=8)
 
 
+def test_a_close_lets_an_earlier_burst_finish() -> None:
+    count = 3 * UNPACED_MAX
+
+    async def burst(node: Node) -> None:
+        calls = [asyncio.ensure_future(node.map("shop").incr("hits")) for _ in range(count)]
+        await asyncio.sleep(0)
+
+        await node.close()
+
+        assert list(range(1, count + 1)) == await asyncio.gather(*calls)
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).run(burst)
+
+    run_cluster(scenario, size=1, partition_count=8)
+
+
 @pytest.mark.parametrize("name", ["incr", "ttl"])
 def test_the_retries_of_a_burst_do_not_stall_their_member(name: str) -> None:
     """The link rejects most first attempts. Only the retries of `ttl` are paced."""

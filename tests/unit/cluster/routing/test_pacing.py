@@ -75,11 +75,11 @@ async def test_a_task_that_writes_without_a_pause_waits_once_for_many_calls() ->
     assert 10 == wait_count
 
 
-async def test_waiting_retries_hold_up_no_new_call() -> None:
+async def test_waiting_retries_hold_up_no_first_attempt() -> None:
     pacer = Pacer()
+    turns = call(pacer, 2 * UNPACED_MAX)
     retries = [pacer.wait(is_retry=True) for _ in range(10 * UNPACED_MAX) if pacer.must_wait()]
 
-    (turn,) = call(pacer, 1)
-    await asyncio.sleep(0)
+    await turns[-1]
 
-    assert (True, False) == (turn.done(), retries[-1].done())
+    assert not retries[-1].done()
