@@ -254,6 +254,8 @@ class FactoryRelay:
         self._waiting: asyncio.Future[Outcome] | None = None  # Used only on the loop.
         self._waits: Waits  # `request` sets it before it wakes the thread.
         self._left = False  # Used only on the loop.
+        self.outcome: Outcome | None = None
+        """The result or the error of the factory's last run. Used only in the waiting thread."""
 
     async def request(self) -> Loaded[Any]:
         """Have the waiting thread run the factory, and return the result. Runs on the loop."""
@@ -279,9 +281,8 @@ class FactoryRelay:
                     outcome: Outcome = run_factory(self._factory)
             except Exception as raised:  # noqa: BLE001  # it reaches the caller through the cache
                 outcome = raised
-            with suppress(
-                RuntimeError
-            ):  # The loop is closed, which the call reports as `ClosedError`.
+            self.outcome = outcome
+            with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(_settle, request, outcome)
 
     def _next_request(self) -> asyncio.Future[Outcome] | None:
@@ -415,7 +416,14 @@ class LoopEngine:
             with suppress(RuntimeError):  # The loop is closed.
                 loop.call_soon_threadsafe(relay.leave)
             raise
-        return wait_for(future)
+        try:
+            return wait_for(future)
+        except ClosedError:  # The close could not cancel a factory that ran in this thread.
+            if relay.outcome is None or min_ttl == math.inf:
+                raise
+        if isinstance(relay.outcome, Exception):
+            raise relay.outcome
+        return relay.outcome.value
 
     def stats(self, cache: Cache[Any]) -> CacheStats:
         """Return the statistics of the cache."""

@@ -152,13 +152,12 @@ class Attempt(ABC):
         while True:
             await asyncio.sleep(pause)
             next_at = self._loop.time() + RENEW_SECONDS
-            with suppress(
-                CacheError
-            ):  # The lease may expire before the next renewal, which is safe.
+            # The lease may expire before the next renewal, which is safe.
+            with suppress(CacheError):
                 if not await self._renew(current_waits().marks()):
                     self._flights.outdate_current(self._key)
                     return
-            pause = next_at - self._loop.time()  # A timeout leaves no pause.
+            pause = next_at - self._loop.time()  # After a timeout, the next starts at once.
 
     @abstractmethod
     async def _request(self, min_ttl: float) -> bytes | None:

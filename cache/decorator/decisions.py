@@ -30,7 +30,7 @@ from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, CacheInfo, Freshness, Policy
 from cache.decorator.tasks import Work
 from cache.entries import ABSENT, CacheEntry
-from cache.errors import ClosedError, CodecError, ConfigError
+from cache.errors import CodecError, ConfigError
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key
 from cache.sharing import check_reusable, private_copy
@@ -305,10 +305,6 @@ class Decisions(ABC, Generic[Refresh]):
             if not self.plan.is_fault(error):
                 raise
             return await self._serve_after_failed_load(load, error)
-        except ClosedError:  # A close cannot cancel a function that runs in another thread.
-            if load.loaded is None:
-                raise
-            return self._unstored(load.loaded.value)
 
     async def _serve_after_failed_load(self, load: Load, error: Exception) -> Any:
         """Return the function's result although the cache failed during `get_or_set`."""

@@ -860,25 +860,35 @@ def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
 
 
 @pytest.mark.parametrize("is_decorated", [False, True])
-def test_a_function_may_outlast_the_event_loop_of_its_cache(is_decorated: bool) -> None:
+@pytest.mark.parametrize("outcome", ["done", LookupError("no such report")])
+def test_a_function_may_outlast_the_event_loop_of_its_cache(
+    is_decorated: bool, outcome: object
+) -> None:
     """The member of a gunicorn worker leaves at a reload, although a slow request is still running."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     shop = SyncCache(ClusterCache(ClusterConfig.local(bind="127.0.0.1:0"), "shop"), loop=loop)
 
-    def report() -> str:
+    def report() -> object:
         shop.close()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
-        return "done"
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
-    if is_decorated:
-        assert "done" == cached(shop, ttl=60, key="report")(report)()
-    else:
-        with pytest.raises(ClosedError):
-            shop.get_or_set("report", report)
+    try:
+        found = (
+            cached(shop, ttl=60, key="report")(report)()
+            if is_decorated
+            else shop.get_or_set("report", report)
+        )
+    except LookupError as error:
+        found = error
+
+    assert outcome == found
 
 
 def test_a_full_stack_is_not_reported_as_a_closed_cache() -> None:
