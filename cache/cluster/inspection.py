@@ -205,7 +205,6 @@ class Inspection:
             "id": self._replication.member,
             "lacks_data": self._lacks_data(),
             "memory_bytes_max": self._config.limits.memory_bytes_max,
-            "missing_dump_seconds": self._replication.missing_dump_seconds(),
             "missing_members": self.missing_members(),
             "ready": ready,
             "refusal": self._membership.standing().refusal,
