@@ -12,14 +12,16 @@ import pytest
 
 from cache.cluster import ClusterClient, DistributedMap, MapPolicy, StoreConfig
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.messages import Modification, Modify, Set
+from cache.cluster.maps.messages import ClearEntries, Modification, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.entries import Entry, to_record
-from cache.cluster.replication.messages import Offer, ReplicatedEach, ReplicateEach
+from cache.cluster.replication.handover import CONFIRM_TIMEOUT, THAW_TIMEOUT
+from cache.cluster.replication.messages import Offer, ReplicatedEach, ReplicateEach, RetireBackup
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import NEVER
+from cache.cluster.wire.messages import NEVER, Done
 from cache.codec import encode_key, encode_value
+from cache.errors import UnavailableError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
@@ -109,6 +111,84 @@ async def test_a_partition_is_not_handed_over_with_a_write_that_only_a_quorum_ha
 
     assert [] == await run_on(cluster, owner, write_and_release)
     cluster.heal()
+
+
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_a_retried_clear_resends_the_deletes_of_its_first_attempt(
+    cluster: TestCluster,
+) -> None:
+    """The backup is reset by hand, as if the first attempt had timed out before it arrived there."""
+    partition, owner, (holder,) = await placed(cluster)
+    backup = node_of(cluster, holder)._services.replication.replicas[partition]
+    before = backup.entry("users", encode_key(KEY))
+    dispatch = node_of(cluster, owner)._services.map_owner.dispatch
+    clear = partial(dispatch, ClearEntries("users", [partition], 7))
+    await run_on(cluster, owner, clear)
+    backup.restore("users", encode_key(KEY), before)
+
+    await run_on(cluster, owner, clear)
+
+    assert None is backup.get("users", encode_key(KEY), 0.0)
+
+
+@cluster_test("simulated", size=2, partition_count=8)
+async def test_a_release_ends_with_its_table(cluster: TestCluster) -> None:
+    """A new table thaws the partition, so it may have taken writes since the release began."""
+    node = node_of(cluster, 0)
+    users, services = node.map("users"), node._services
+    key = next(key for key in range(100) if users.owner_of(key) == node.id)
+    partition = users.partition_of(key)
+    other = next(one for one in services.replication.owned if one != partition)
+    cluster.link(0, 1, latency=0.2)
+
+    async def release_during_a_change() -> list[int]:
+        _, released, _ = await asyncio.gather(
+            users.set(key, 1),
+            services.handover.release([partition]),
+            services.partitions.report_fenced([other]),
+        )
+        return released
+
+    assert [] == await run_on(cluster, 0, release_during_a_change)
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_a_released_partition_resumes_only_with_the_coordinators_response(
+    cluster: TestCluster,
+) -> None:
+    """Another member may already serve it, by a table that has not arrived."""
+    services = node_of(cluster, 1)._services
+    partition, ownership = next(iter(services.replication.owned.items()))
+    assert [partition] == await run_on(cluster, 1, partial(services.handover.release, [partition]))
+    forbid_tunnels(cluster)
+    cluster.cut(1, 0)
+
+    await cluster.sleep(THAW_TIMEOUT + 2 * CONFIRM_TIMEOUT)
+
+    assert not ownership.serving
+    cluster.heal()
+
+    async def serves() -> bool:
+        return ownership.serving
+
+    await cluster.eventually(serves)
+
+
+@cluster_test("simulated", size=3, partition_count=8, replica_count=3, write_quorum=2)
+async def test_no_backup_retires_while_another_may_lack_a_write(cluster: TestCluster) -> None:
+    """The leaving backup may be the only one that has it."""
+    partition, owner, (leaver, _) = await placed(cluster)
+    await cluster.sleep(1.0)
+    node, peer = node_of(cluster, owner), Peer(node_of(cluster, leaver).id, None)
+
+    def retire(*, needs_repair: bool) -> object:
+        if needs_repair:
+            node._services.replication.request_repair(partition)
+        return node._rpc._handlers[RetireBackup](RetireBackup([partition]), peer)
+
+    assert Done() == await run_on(cluster, owner, partial(retire, needs_repair=False))
+    with pytest.raises(UnavailableError, match="still relies"):
+        await run_on(cluster, owner, partial(retire, needs_repair=True))
 
 
 @cluster_test("simulated", size=3, partition_count=8)
