@@ -57,6 +57,8 @@ class Nemesis:
     """Partitions of which every replica was destroyed."""
     events: list[tuple[float, str]] = field(default_factory=list)
     """The timeline of faults and splits, to explain a violation."""
+    _latencies: dict[tuple[int, int], float] = field(default_factory=dict)
+    """Seconds of each slow direction. Two of them add up to a round trip."""
     _cuts: dict[int, list[Cut]] = field(default_factory=dict)
     _severed: list[Cut] = field(default_factory=list)
     """The directions of one broken link that does not divide the cluster."""
@@ -331,13 +333,16 @@ class Nemesis:
             self.history.lag = max(self.history.lag, latency)
         self.cluster.link(source, target, **fault.settings)
         ends_at, divides = now + fault.lasting, False
-        while latency > ROUND_TRIP_MAX and not divides and self.cluster.now() < ends_at:
+        self._latencies[source, target] = latency
+        round_trip = latency + self._latencies.get((target, source), 0.0)
+        while round_trip > ROUND_TRIP_MAX and not divides and self.cluster.now() < ends_at:
             await self.cluster.sleep(POLL_INTERVAL)
             divides = await self._are_divided(source, target)
         if divides:
             self._begin_division()
         await self.cluster.sleep(max(0.0, ends_at - self.cluster.now()))
         self.cluster.mend(source, target, may_be_idle=True)
+        self._latencies.pop((source, target), None)
         if divides:
             await self._end_division()
         return True
