@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from cache.asyncio_cleanup import time_limit
 from cache.cli.options import Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, say, say_json, warn
 from cache.cli.requests import call_member, observe
@@ -20,9 +19,6 @@ from cache.errors import CacheError, ClosedError, IndeterminateError, Unavailabl
 if TYPE_CHECKING:
     from cache.cli.members import Members
     from cache.cluster.client.member import RemoteMember
-
-WARNING_TIMEOUT: Final = 1.0
-"""Seconds that `cache ready` waits for the reports of the other members."""
 
 READY_INTERVAL: Final = 0.2
 """Seconds between two checks of `cache ready --wait`."""
@@ -96,22 +92,24 @@ async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: b
                 raise
             unfinished = "no response"
         if not unfinished:
-            await _warn_of_missing_dump(members)
+            await _warn_of_missing_dump(members, status)
         if not unfinished or time.monotonic() >= deadline:
             return unfinished
         await asyncio.sleep(READY_INTERVAL)
 
 
-async def _warn_of_missing_dump(members: Members) -> None:
-    """Query all members, because a host member holds no data and so misses no dump."""
-    with suppress(CacheError, TimeoutError):  # The warning must not fail or delay a probe.
-        async with time_limit(WARNING_TIMEOUT):
-            samples = (await members.observer.picture()).samples.values()
-        if any(one.get("missing_dump_seconds") for one in samples):
-            warn(
-                "the dump of a stopped host is missing, so its entries are absent and counters can"
-                " restart; start all hosts before you send traffic"
-            )
+async def _warn_of_missing_dump(
+    members: Members, status: dict[str, Any]
+) -> None:  # Any: MessagePack
+    """A host member holds no data and so misses no dump. The worker in its process responds for it."""
+    if address := status.get("worker_address"):
+        with suppress(CacheError):  # The warning must not fail a probe.
+            status = await members.inspect(address, "status")
+    if status.get("missing_dump_seconds"):
+        warn(
+            "the dump of a stopped host is missing, so its entries are absent and counters can restart;"
+            " start all hosts before you send traffic"
+        )
 
 
 def _unfinished(status: dict[str, Any]) -> str:  # Any: MessagePack values

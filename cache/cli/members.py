@@ -29,7 +29,7 @@ class Members:
         self._member_timeout = min(member_timeout, target.timeout)
         self._secret = target.secret
         self._client: ClusterClient | None = None
-        self.observer = Observer(self._inspect, self._seeds)
+        self.observer = Observer(self.inspect, self._seeds)
 
     async def first(self) -> RemoteMember:
         """Return the first member that responds.
@@ -68,7 +68,8 @@ class Members:
         self._secret = secret or self._secret
         return list(map(Address, found))
 
-    async def _inspect(self, address: Address, what: str) -> Any:
+    async def inspect(self, address: Address, what: str) -> Any:
+        """Return the report `what` of the member at `address`. Raises `CacheError` if it does not respond."""
         return await (await self._member(address, self._member_timeout)).inspect(what)
 
     async def _member(self, address: Address, timeout: float) -> RemoteMember:

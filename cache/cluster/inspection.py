@@ -200,11 +200,13 @@ class Inspection:
         stats = self._stats({})
         fields = {name: getattr(stats, name) for name in NodeStats.__slots__ if name != "readings"}
         ready = self._replication.member in self._partitions.table.addresses
+        worker = self._membership.member(self._worker)
         return {
             **fields,
             "id": self._replication.member,
             "lacks_data": self._lacks_data(),
             "memory_bytes_max": self._config.limits.memory_bytes_max,
+            "missing_dump_seconds": self._replication.missing_dump_seconds(),
             "missing_members": self.missing_members(),
             "ready": ready,
             "refusal": self._membership.standing().refusal,
@@ -213,6 +215,9 @@ class Inspection:
             and not (self._awaits_worker() or self._awaits_holder()),
             "stores": sorted(self._config.stores),
             "version": PROTOCOL_VERSION,
+            "worker_address": worker.address
+            if worker and worker.id != self._replication.member
+            else "",
         }
 
     def _lacks_data(self) -> bool:

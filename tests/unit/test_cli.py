@@ -559,15 +559,12 @@ def test_a_host_without_data_is_ready_only_on_request(
 
 
 @pytest.mark.parametrize("seconds", [0.0, 300.0])
-def test_a_ready_host_warns_if_a_worker_misses_a_dump(
+def test_a_ready_host_warns_if_its_worker_misses_a_dump(
     fake: type[FakeClient], seconds: float
 ) -> None:
-    fake.results["status"] = {"settled": True}
-    samples = {"host": {"missing_dump_seconds": 0.0}, "worker": {"missing_dump_seconds": seconds}}
+    fake.results["status"] = {"settled": True, "worker_address": "127.0.0.1:7401"}
 
-    with patch(
-        "cache.cluster.monitoring.observer.Observer.picture", return_value=Mock(samples=samples)
-    ):
+    with patch("cache.cli.members.Members.inspect", return_value={"missing_dump_seconds": seconds}):
         result = run("ready")
 
     assert (0, seconds > 0) == (result.exit_code, "start all hosts" in result.output)
@@ -596,7 +593,7 @@ def test_ready_waits_for_a_member_that_is_starting(
     fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     """A rolling restart calls it right after it has started the process."""
-    answers = [error("starting"), {"settled": True}, {"settled": True}, error("no view")]
+    answers = [error("starting"), {"settled": True}, {"settled": True}]
     monkeypatch.setattr(fake, "_answer", Mock(side_effect=answers))
     monkeypatch.setattr("cache.cli.inspecting.READY_INTERVAL", 0.0)
 

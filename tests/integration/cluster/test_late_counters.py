@@ -129,10 +129,13 @@ def test_a_restart_of_the_early_host_renews_the_wait(tmp_path: Path) -> None:
 
 def test_counters_restart_once_the_missing_dump_is_outlived(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
+        node = cluster.member(0).node
         await cluster.sleep(100.0)
         await _check_rejected(cluster)
+        assert 0 < node.inspect("status")["missing_dump_seconds"] <= 20
         await cluster.sleep(25.0)
 
+        assert 0 == node.inspect("status")["missing_dump_seconds"]
         assert 1 == await cluster.member(0).map("shop").incr(0)
 
     _run(scenario, tmp_path)
