@@ -28,7 +28,7 @@ from cache.cached_factory import CachedFactory, is_counted
 from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.entries import ABSENT
-from cache.errors import CacheError, ClosedError, WrongLoopError
+from cache.errors import CacheError, ClosedError, CodecError, WrongLoopError
 from cache.exits.sigterm import call_at_sigterm
 from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
@@ -423,7 +423,10 @@ class LoopEngine:
                 raise
         if isinstance(relay.outcome, Exception):
             raise relay.outcome
-        return relay.outcome.value
+        try:
+            return cache._as_read(relay.outcome.value)
+        except CodecError:
+            return relay.outcome.value
 
     def stats(self, cache: Cache[Any]) -> CacheStats:
         """Return the statistics of the cache."""

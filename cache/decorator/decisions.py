@@ -30,7 +30,7 @@ from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, CacheInfo, Freshness, Policy
 from cache.decorator.tasks import Work
 from cache.entries import ABSENT, CacheEntry
-from cache.errors import CodecError, ConfigError
+from cache.errors import ClosedError, CodecError, ConfigError
 from cache.flights import Loaded, SingleFlight
 from cache.keys import Key
 from cache.sharing import check_reusable, private_copy
@@ -362,7 +362,7 @@ class Decisions(ABC, Generic[Refresh]):
                 CodecError("a stored value does not fit the return annotation")
             )
         if min_ttl < math.inf:
-            with suppress(CodecError):
+            with suppress(CodecError, ClosedError):
                 return await self._fetch(call, load, math.inf)
         if load.loaded is not None:  # The new result could not be stored.
             return self._unstored(load.loaded.value)

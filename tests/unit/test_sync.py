@@ -860,7 +860,7 @@ def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
 
 
 @pytest.mark.parametrize("is_decorated", [False, True])
-@pytest.mark.parametrize("outcome", ["done", LookupError("no such report")])
+@pytest.mark.parametrize("outcome", [bytearray(b"done"), LookupError("no such report")])
 def test_a_function_may_outlast_the_event_loop_of_its_cache(
     is_decorated: bool, outcome: object
 ) -> None:
@@ -888,7 +888,7 @@ def test_a_function_may_outlast_the_event_loop_of_its_cache(
     except LookupError as error:
         found = error
 
-    assert outcome == found
+    assert (outcome, False) == (found, isinstance(found, bytearray))
 
 
 def test_a_full_stack_is_not_reported_as_a_closed_cache() -> None:
