@@ -281,8 +281,17 @@ class Offer(WireMessage, frozen=True, tag=50):
     """Operation records for the keys of `entries`."""
     evictions: Evictions | None = None
     """Evictions from a dump, which the owner repeats. Such an offer has no entries."""
-    corrects_ttls: bool = False
-    """Whether the entries only give the time that their versions have left. They then have no values."""
+
+
+class ShortenTtls(WireMessage, frozen=True, tag=58):
+    """Former owner to owner: these versions reached a replica late, so it may keep them too long.
+
+    The owner replicates their expiry again. Its response `Done` does not wait for the backups.
+    """
+
+    partition: int
+    lifetimes: list[EntryRecord]
+    """Records without values. The `ttl` is the time that the version has left."""
 
 
 class RetireBackup(WireMessage, frozen=True, tag=52):

@@ -36,7 +36,7 @@ from cache.cluster.replication.differences import Key, by_map, difference
 from cache.cluster.replication.evictions import victims_of
 from cache.cluster.replication.merger import Merger
 from cache.cluster.replication.merges import MergeReport, Merges
-from cache.cluster.replication.messages import EntryRecord, Evictions, KeyVersion, Offer
+from cache.cluster.replication.messages import Evictions, KeyVersion, Offer, ShortenTtls
 from cache.cluster.replication.ownership import Ownership, after
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
@@ -107,6 +107,7 @@ class Repair:
         replication.on_table(self._on_table)
         replication.on_repair_needed = self._on_repair_needed
         self._rpc.register(Offer, self._on_offer)
+        self._rpc.register(ShortenTtls, self._on_shorten_ttls)
 
     def start(self) -> None:
         """Begin the background work."""
@@ -379,25 +380,27 @@ class Repair:
     async def _offer_each(self, partitions: Iterator[int]) -> None:
         for partition in partitions:
             try:
-                await self._correct_ttls(partition)
+                await self._hand_on_late_ttls(partition)
                 await self._offer(partition)
             except CacheError as error:
                 logger.debug("repair.offer_failed partition=%d error=%s", partition, error)
 
-    async def _correct_ttls(self, partition: int) -> None:
-        """Tell the next owner of a partition when the keys expire that this member has replicated late.
+    async def _hand_on_late_ttls(self, partition: int) -> None:
+        """Send the next owner of a partition the expiry of the keys that this member has replicated late.
 
-        The next owner may have them from the late replica, and no comparison would show that.
+        A replica may still keep them too long, and no comparison would show that.
         """
         replica, now = self._replication.replicas.get(partition), self._clock.monotonic
-        if replica is None or partition in self._replication.owned:
+        table = self._replication.partitions.table
+        owner = table.owners[partition]
+        if replica is None or owner is None or owner == self._replication.member:
             return
         for address in self._delayed_ttls.addresses(partition):
             late = self._delayed_ttls.take(partition, address)
             try:
                 for records in chunks(replica, late, self._config.chunk_bytes, now):
-                    lifetimes = list(map(lifetime_of, records))
-                    await self.bring(Offer(partition, lifetimes, [], corrects_ttls=True))
+                    message = ShortenTtls(partition, list(map(lifetime_of, records)))
+                    await self._rpc.call(table.addresses[owner], message, timeout=CALL_TIMEOUT)
             except CacheError:
                 self._delayed_ttls.note(partition, address, late)
                 raise
@@ -465,9 +468,6 @@ class Repair:
 
     async def _on_offer(self, message: Offer, peer: Peer) -> Reply:
         ownership = self._replication.serve(message.partition, merging=True)
-        if message.corrects_ttls:
-            self._shorten_ttls(ownership, message.entries)
-            return Done()
         if peer.member != self._replication.member:
             self._replication.has_received_entries = True
         if message.evictions is not None:
@@ -481,15 +481,18 @@ class Repair:
             await after(None, *writes)
         return Done()
 
-    def _shorten_ttls(self, ownership: Ownership, lifetimes: Sequence[EntryRecord]) -> None:
+    def _on_shorten_ttls(self, message: ShortenTtls, peer: Peer) -> Reply:
+        """Commit even an unchanged entry, because the late replica may be a backup."""
+        ownership = self._replication.serve(message.partition, merging=True)
         now, entry = self._clock.monotonic(), ownership.replica.entry
         changes = [
             (one.map, one.key, shorter)
-            for one in lifetimes
+            for one in message.lifetimes
             if (shorter := shortened(entry(one.map, one.key), one, now)) is not None
         ]
         if changes:
             self._commits.commit(ownership, changes, merging=True, needs_quorum=False)
+        return Done()
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:
         if self._replication.hlc.observe(evictions.hlc, self._clock.wall()):

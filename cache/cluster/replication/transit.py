@@ -7,12 +7,13 @@ A time to live is sent as seconds remaining, so every delay extends it. Rules:
   receiver's time to live.
 * A time counts only if the next request is slow, too. A single one may include a stall of either member.
 * The sender records unconfirmed keys, because a comparison sees versions but not expiry times.
-  If it loses the partition, it tells the next owner when those keys expire.
+  If it loses the partition, it sends the next owner the expiry of those keys.
 * A member that fetches entries counts from the start of its request, so they never live too long.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Iterable
 from itertools import chain, repeat
 from typing import Final
@@ -27,6 +28,9 @@ from cache.cluster.wire.messages import NEVER
 
 TRANSIT_MAX: Final = 0.5
 """Tolerated seconds of transit beyond those that the sender subtracted."""
+
+CORRECTED_TTL_MIN: Final = 0.05
+"""Seconds that a corrected entry keeps, so that listeners see an expiry and not a removal."""
 
 
 class DelayedTtls:
@@ -106,12 +110,11 @@ def lifetime_of(record: EntryRecord) -> EntryRecord:
 
 
 def shortened(held: Entry | None, lifetime: EntryRecord, now: float) -> Entry | None:
-    """Return `held` with the expiry of `lifetime`, or None unless it is that version and lives too long."""
+    """Return `held` with an expiry no later than that of `lifetime`, or None unless it is that version."""
     if held is None or held.value is None or held.version != (lifetime.hlc, lifetime.origin):
         return None
-    expires_at = now + lifetime.ttl
-    is_shorter = lifetime.ttl != NEVER and expires_at < held.expires_at
-    return Entry(held.value, *held.version, expires_at) if is_shorter else None
+    left = math.inf if lifetime.ttl == NEVER else max(lifetime.ttl, CORRECTED_TTL_MIN)
+    return Entry(held.value, *held.version, min(held.expires_at, now + left))
 
 
 def is_expiring(value: bytes | None, ttl: float) -> bool:

@@ -5,7 +5,7 @@ retries would fill the next iterations, too, until all calls have timed out or t
 
 A paced call has no operation id and no deadline yet, so it acts like a task that has started later. Retries
 have a queue of their own, so those to a hung owner hold up no other call. A call that arrives just as the
-queue empties can overtake the last ones. Keeping it behind them would pace steady traffic for ever.
+queue empties can overtake the last ones. Keeping it behind them would pace steady traffic permanently.
 """
 
 from __future__ import annotations

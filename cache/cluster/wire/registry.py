@@ -106,6 +106,7 @@ from cache.cluster.replication.messages import (
     ReplicatedEach,
     ReplicateEach,
     RetireBackup,
+    ShortenTtls,
     Versions,
 )
 from cache.cluster.shared_reads.messages import ShareMemory
@@ -162,6 +163,7 @@ Internal = (
     | FetchEntries
     | Offer
     | RetireBackup
+    | ShortenTtls
     | FetchProgress
 )
 """The requests of membership, partition tables and replication. They have a reserve, see `fits_reserve`."""

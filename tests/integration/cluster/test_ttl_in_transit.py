@@ -228,6 +228,36 @@ def test_a_former_owner_corrects_the_writes_that_it_has_replicated_late(size: in
     run_cluster(scenario, world="simulated", size=size, partition_count=1)
 
 
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.sim
+def test_the_next_owner_corrects_a_backup_that_the_former_owner_has_reached_late(seed: int) -> None:
+    """The next owner has received the write in time, so its own entry does not change."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        indexes = {one.id: one.index for one in cluster.members}
+        owner, heir, late = map(
+            indexes.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
+        )
+        await cluster.pause(late)
+        written_at = cluster.now()
+        writing = asyncio.ensure_future(cluster.member(owner).map("users").set(KEYS[0], 1, ttl=TTL))
+        await cluster.sleep(0.8)
+        cluster.isolate(owner)
+        await cluster.resume(late)
+        await asyncio.gather(writing, cluster.sleep(5.0))
+
+        cluster.heal()
+        await cluster.wait_for_convergence()
+        await cluster.sleep(2.0)
+
+        for index in (owner, heir):
+            await cluster.remove_member(index)
+        _, latest = await _ends(cluster, late)
+        assert latest == pytest.approx(written_at + TTL, abs=0.1)
+
+    run_cluster(scenario, world="simulated", seed=seed, size=3, partition_count=1, replica_count=3)
+
+
 async def _pause_during(cluster: TestCluster, index: int, kind: type) -> None:
     """Pause a member while its next requests of this type await their responses."""
     rpc = node_of(cluster, index)._rpc

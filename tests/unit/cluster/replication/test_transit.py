@@ -7,7 +7,13 @@ import pytest
 from cache.cluster.ids import Address
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import EntryRecord
-from cache.cluster.replication.transit import RoundTrips, is_expiring, lifetime_of, shortened
+from cache.cluster.replication.transit import (
+    CORRECTED_TTL_MIN,
+    RoundTrips,
+    is_expiring,
+    lifetime_of,
+    shortened,
+)
 from cache.cluster.wire.messages import NEVER
 
 FAR, NEAR = Address("far:1"), Address("near:1")
@@ -50,9 +56,9 @@ def test_only_a_live_entry_with_a_time_to_live_is_resent_after_a_delay() -> None
     ("value", "hlc", "ttl", "expires_at"),
     [
         (b"v", 7, 3.0, 103.0),
-        (None, 7, 600.0, 100.0),
-        (b"v", 7, 20.0, None),
-        (b"v", 7, NEVER, None),
+        (None, 7, 600.0, 100.0 + CORRECTED_TTL_MIN),
+        (b"v", 7, 20.0, 110.0),
+        (b"v", 7, NEVER, 110.0),
         (b"v", 6, 3.0, None),
         (None, 8, 600.0, None),
     ],

@@ -48,7 +48,7 @@ TRAITS: Final = {
     "AcquireLock RenewLock ReleaseLock CheckLock": Trait.NONE,
     "AnnounceInterest Deliver AppendMessage ReadTopic": Trait.NONE,
     # Replication works below the maps.
-    "Replicate ReplicateEach ReplicateBundle CopyEntries Offer RetireBackup": Trait.NONE,
+    "Replicate ReplicateEach ReplicateBundle CopyEntries Offer RetireBackup ShortenTtls": Trait.NONE,
     "FetchDigests FetchBuckets FetchVersions FetchKeyVersions FetchEntries": Trait.NONE,
     # Membership, placement, administration and Raft do not operate on keys.
     "StreamPing PushPull CallBack CompareMembers CompareClocks": Trait.NONE,
