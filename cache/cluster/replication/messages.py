@@ -286,7 +286,7 @@ class Offer(WireMessage, frozen=True, tag=50):
 class ShortenTtls(WireMessage, frozen=True, tag=58):
     """Former owner to owner: these versions reached a replica late, so it may keep them too long.
 
-    The owner replicates their expiry again. Its response `Done` does not wait for the backups.
+    The owner's next repair resends them. Its response `Done` does not wait for the backups.
     """
 
     partition: int

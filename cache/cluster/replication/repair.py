@@ -482,16 +482,17 @@ class Repair:
         return Done()
 
     def _on_shorten_ttls(self, message: ShortenTtls, peer: Peer) -> Reply:
-        """Commit even an unchanged entry, because the late replica may be a backup."""
+        """Correct this replica, and let a repair correct the others. A commit would bypass the window."""
         ownership = self._replication.serve(message.partition, merging=True)
-        now, entry = self._clock.monotonic(), ownership.replica.entry
-        changes = [
-            (one.map, one.key, shorter)
-            for one in message.lifetimes
-            if (shorter := shortened(entry(one.map, one.key), one, now)) is not None
-        ]
-        if changes:
-            self._commits.commit(ownership, changes, merging=True, needs_quorum=False)
+        now, replica, late = self._clock.monotonic(), ownership.replica, list[Key]()
+        for one in message.lifetimes:
+            if (shorter := shortened(replica.entry(one.map, one.key), one, now)) is not None:
+                replica.apply(one.map, one.key, shorter)
+                late.append((one.map, one.key))
+        if late:
+            for address in filter(None, map(self._replication.address_of, ownership.holders)):
+                self._delayed_ttls.note(message.partition, address, late)
+            self._replication.request_repair(message.partition)
         return Done()
 
     async def _evict(self, ownership: Ownership, evictions: Evictions) -> None:

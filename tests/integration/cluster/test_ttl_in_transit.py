@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import permutations
 from unittest.mock import patch
 
 import pytest
@@ -256,6 +257,30 @@ def test_the_next_owner_corrects_a_backup_that_the_former_owner_has_reached_late
         assert latest == pytest.approx(written_at + TTL, abs=0.1)
 
     run_cluster(scenario, world="simulated", seed=seed, size=3, partition_count=1, replica_count=3)
+
+
+@cluster_test("simulated", size=3, partition_count=12)
+async def test_the_corrections_of_a_former_owner_delay_no_write(cluster: TestCluster) -> None:
+    """The writes that a killed backup has missed stay recorded until their partitions move."""
+    users = cluster.member(0).map("users")
+    await cluster.pause(2)
+    writing = asyncio.gather(*(users.set(key, bytes(20_000), ttl=3600) for key in range(1000)))
+    await cluster.sleep(0.2)
+    await cluster.kill(2)
+    await writing
+    await cluster.add_member()
+    await cluster.wait_for_convergence()
+    for pair in permutations([one.index for one in cluster.members], 2):
+        cluster.link(*pair, bandwidth=1_000_000)
+
+    leaving = asyncio.ensure_future(cluster.remove_member(1))
+    for _ in range(100):
+        began_at = cluster.now()
+        await users.set_many(dict.fromkeys(KEYS, 1))
+        assert cluster.now() - began_at < 1.0
+        await cluster.sleep(0.05)
+
+    await leaving
 
 
 async def _pause_during(cluster: TestCluster, index: int, kind: type) -> None:
