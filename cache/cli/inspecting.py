@@ -98,10 +98,9 @@ async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: b
         await asyncio.sleep(READY_INTERVAL)
 
 
-async def _warn_of_missing_dump(
-    members: Members, status: dict[str, Any]
-) -> None:  # Any: MessagePack
-    """A host member holds no data and so misses no dump. The worker in its process responds for it."""
+async def _warn_of_missing_dump(members: Members, status: dict[str, Any]) -> None:
+    """A host member holds no data and so misses no dump. One of its workers responds for it."""
+    # Any: MessagePack values
     if address := status.get("worker_address"):
         with suppress(CacheError):  # The warning must not fail a probe.
             status = await members.inspect(address, "status")

@@ -200,7 +200,6 @@ class Inspection:
         stats = self._stats({})
         fields = {name: getattr(stats, name) for name in NodeStats.__slots__ if name != "readings"}
         ready = self._replication.member in self._partitions.table.addresses
-        worker = self._membership.member(self._worker)
         return {
             **fields,
             "id": self._replication.member,
@@ -215,10 +214,16 @@ class Inspection:
             and not (self._awaits_worker() or self._awaits_holder()),
             "stores": sorted(self._config.stores),
             "version": PROTOCOL_VERSION,
-            "worker_address": worker.address
-            if worker and worker.id != self._replication.member
-            else "",
+            "worker_address": self._worker_address(),
         }
+
+    def _worker_address(self) -> str:
+        """Return the address of a worker with data for a host member, preferably its own; otherwise ""."""
+        worker = self._membership.member(self._worker)
+        if self._worker == self._replication.member or worker is None:
+            return ""
+        here = (one for one in self._membership.members() if _host_of(one) == _host_of(worker))
+        return next((one.address for one in (worker, *here) if one.holds_data), "")
 
     def _lacks_data(self) -> bool:
         """Return whether no data member serves: on this host for a host member, otherwise in the cluster.

@@ -733,10 +733,10 @@ async def test_a_process_without_data_does_not_make_its_host_ready(folder: Path)
     async with worker(1), worker(0, data=False) as lite:
         assert await lacks_data()
         assert not lite.inspect("status")["lacks_data"]
-        async with member_at(peers[0], secret=SECRET) as host:
-            assert lite.address == (await host.inspect("status"))["worker_address"]
-        async with worker(0):
+        async with worker(0) as holder:
             await eventually(has_data, within=20, what="a host with data")
+            async with member_at(peers[0], secret=SECRET) as host:
+                assert holder.address == (await host.inspect("status"))["worker_address"]
         await eventually(lacks_data, within=20, what="a host without data")
 
 
