@@ -424,7 +424,7 @@ class LoopEngine:
         if isinstance(relay.outcome, Exception):
             raise relay.outcome
         try:
-            return cache._as_read(relay.outcome.value)
+            return self.root._as_read(relay.outcome.value)
         except CodecError:
             return relay.outcome.value
 

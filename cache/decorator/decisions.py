@@ -362,8 +362,12 @@ class Decisions(ABC, Generic[Refresh]):
                 CodecError("a stored value does not fit the return annotation")
             )
         if min_ttl < math.inf:
-            with suppress(CodecError, ClosedError):
-                return await self._fetch(call, load, math.inf)
+            try:
+                with suppress(CodecError):
+                    return await self._fetch(call, load, math.inf)
+            except ClosedError:
+                if load.loaded is None:
+                    raise
         if load.loaded is not None:  # The new result could not be stored.
             return self._unstored(load.loaded.value)
         # This call shared the load of a process that has another version of the class.
