@@ -750,44 +750,37 @@ def test_a_call_joins_no_load_that_was_outdated_a_renewal_ago(has_lease: bool) -
     run_cluster(scenario, size=3, partition_count=8, replica_count=2)
 
 
-@cluster_test("simulated", size=3, partition_count=8, gossip=GossipConfig())
-async def test_a_load_without_a_lease_is_shared_only_while_the_owner_is_silent(
-    cluster: TestCluster,
+@pytest.mark.parametrize(
+    ("gossip", "hang", "delay"),
+    [
+        (GossipConfig(), 0.0, 0.0),
+        (ClusterConfig.wan().gossip, ClusterConfig().operation_timeout + 0.1, RENEW_SECONDS / 4),
+    ],
+    ids=["during the first renewal", "after a failed renewal"],
+)
+def test_a_load_without_a_lease_is_shared_only_while_the_owner_is_silent(
+    gossip: GossipConfig, hang: float, delay: float
 ) -> None:
-    _, owner, (first, second) = await _placed(cluster)
-    old = Loads("old", released=False)
-    await cluster.pause(owner)
-    early = _get(cluster, first, old)
-    await _begun(cluster, old)
-    await cluster.resume(owner)
+    """The owner resumes `hang` seconds into the load. The late call follows the delete by `delay`."""
 
-    await cluster.member(second).map("users").delete(KEY)
-    late = _get(cluster, first, Loads("new"))
-    await cluster.sleep(RENEW_SECONDS / 4)
-    old.released.set()
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (first, second) = await _placed(cluster)
+        old = Loads("old", released=False)
+        await cluster.pause(owner)
+        early = _get(cluster, first, old)
+        await _begun(cluster, old)
+        await cluster.sleep(hang)
+        await cluster.resume(owner)
 
-    assert ["old", "new"] == list(await asyncio.gather(early, late))
+        await cluster.member(second).map("users").delete(KEY)
+        await cluster.sleep(delay)
+        late = _get(cluster, first, Loads("new"))
+        await cluster.sleep(RENEW_SECONDS / 4)
+        old.released.set()
 
+        assert ["old", "new"] == list(await asyncio.gather(early, late))
 
-@cluster_test("simulated", size=3, partition_count=8, gossip=ClusterConfig.wan().gossip)
-async def test_a_load_without_a_lease_notices_an_owner_that_resumes_after_a_failed_renewal(
-    cluster: TestCluster,
-) -> None:
-    _, owner, (first, second) = await _placed(cluster)
-    old = Loads("old", released=False)
-    await cluster.pause(owner)
-    early = _get(cluster, first, old)
-    await _begun(cluster, old)
-    await cluster.sleep(ClusterConfig().operation_timeout + 0.1)
-    await cluster.resume(owner)
-
-    await cluster.member(second).map("users").delete(KEY)
-    await cluster.sleep(RENEW_SECONDS / 4)
-    late = _get(cluster, first, Loads("new"))
-    await cluster.sleep(RENEW_SECONDS / 4)
-    old.released.set()
-
-    assert ["old", "new"] == list(await asyncio.gather(early, late))
+    run_cluster(scenario, size=3, partition_count=8, gossip=gossip)
 
 
 @cluster_test("simulated", size=3, partition_count=8)
