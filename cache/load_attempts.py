@@ -157,7 +157,7 @@ class Attempt(ABC):
                 if not await self._renew(current_waits().marks()):
                     self._flights.outdate_current(self._key)
                     return
-            pause = next_at - self._loop.time()  # After a timeout, the next starts at once.
+            pause = next_at - self._loop.time()  # A renewal that timed out is repeated at once.
 
     @abstractmethod
     async def _request(self, min_ttl: float) -> bytes | None:

@@ -99,7 +99,7 @@ async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: b
 
 
 async def _warn_of_missing_dump(members: Members, status: dict[str, Any]) -> None:
-    """A host member holds no data and so misses no dump. One of its workers responds for it."""
+    """Warn if a dump is missing. For a host member, query a worker, because only data members know."""
     # Any: MessagePack values
     if address := status.get("worker_address"):
         with suppress(CacheError):  # The warning must not fail a probe.

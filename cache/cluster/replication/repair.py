@@ -372,7 +372,8 @@ class Repair:
                 await asyncio.gather(*(self._offer_each(queue) for _ in orphans[:OFFERS_AT_ONCE]))
             else:
                 self.may_have_unmerged = self.merges.is_merging
-            await self._offer_each(iter(self._delayed_ttls.partitions()))  # Also as a backup.
+            # A former owner that stays a backup has no orphan, but may have corrections.
+            await self._offer_each(iter(self._delayed_ttls.partitions()))
             if orphans and self.orphans():
                 await asyncio.sleep(RETRY_INTERVAL)
                 self._offers_due.set()

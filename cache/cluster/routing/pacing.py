@@ -24,7 +24,7 @@ RELEASED_EXTRA: Final = 64
 """Maximum number of calls by which the queue shrinks in one iteration. More would overload busy owners."""
 
 RETRIES_MAX: Final = 128
-"""Maximum number of waiting retries that continue in one iteration. A full link would reject more again."""
+"""Maximum number of waiting retries that continue in one iteration. A full link would reject any more."""
 
 
 class Pacer:
