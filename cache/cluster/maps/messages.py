@@ -197,6 +197,8 @@ class Counted(WireMessage, frozen=True, tag=73):
     rejected: list[int]
     has_more: bool = False
     """Whether a large removal has finished some partitions, and left others to the next request."""
+    lacks_dump: bool = False
+    """Whether a removal has passed a partition whose entries may still arrive from a missing dump."""
 
 
 class GetEntry(WireMessage, frozen=True, tag=74):

@@ -111,12 +111,14 @@ class _Attempt:
     postponed: Sequence[int] = ()
     """The partitions for the next request. They precede `rejected`, whose failure would block them."""
     confirmations: Confirmations = field(default_factory=list)
+    lacks_dump: bool = False
 
     async def reply(self) -> Counted:
         """Wait for the replicas, and return the response."""
         if self.confirmations:
             await after(None, *self.confirmations)
-        return Counted(self.count, [*self.postponed, *self.rejected], bool(self.postponed))
+        left = [*self.postponed, *self.rejected]
+        return Counted(self.count, left, bool(self.postponed), self.lacks_dump)
 
 
 class Removals:
@@ -268,6 +270,7 @@ class Removals:
                 rejected.append(partition)
             else:
                 is_any = True
+                attempt.lacks_dump |= partition in self._replication.guarded.partitions
                 yield ownership
 
     def _begin(

@@ -243,7 +243,7 @@ def summary_of(entries: Sequence[Entry], /) -> tuple[int, int, list[int]]:
 
 @dataclass(slots=True)
 class Guarded:
-    """The partitions that reject increments, because a missing dump may have their sums."""
+    """The partitions whose entries may be in a missing dump. They reject increments."""
 
     partitions: set[int] = field(default_factory=set)
     outdated_hlc: int = 0

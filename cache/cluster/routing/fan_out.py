@@ -36,6 +36,8 @@ class _Progress:
         self.total = 0
         self.is_unknown = False
         """Whether the outcome of some request is unknown."""
+        self.lacks_dump = False
+        """Whether some owner has reported `Counted.lacks_dump`."""
 
     @property
     def is_any(self) -> bool:
@@ -71,7 +73,7 @@ class FanOut:
 
         Raises:
             RejectedError: no key was removed.
-            IndeterminateError: some keys were removed, or may have been.
+            IndeterminateError: some keys were removed, or may have been; or a missing dump may have more.
         """
         # Any: a map request about these partitions.
         if self._router.pacer.must_wait():
@@ -79,7 +81,7 @@ class FanOut:
         operations, progress = self._router.operations, _Progress()
         first = operations.begin(self._partition_count)
         try:
-            return await self._count(
+            count = await self._count(
                 lambda owned: request(owned, first, operations.lowest()),
                 what,
                 progress,
@@ -97,6 +99,12 @@ class FanOut:
             raise IndeterminateError(text) from error
         finally:
             operations.end(first)
+        if progress.lacks_dump:
+            raise IndeterminateError(
+                f"{what} removed {count} keys, but others may be in the dump of a host that has not"
+                " started; start all hosts, and call it again. `cache members` says when that dump expires"
+            )
+        return count
 
     async def _count(
         self,
@@ -122,6 +130,7 @@ class FanOut:
                     continue
                 assert isinstance(reply, Counted)
                 progress.total += reply.count
+                progress.lacks_dump |= reply.lacks_dump
                 todo.extend(reply.rejected)
             has_more = any(isinstance(one, Counted) and one.has_more for one in replies)
             return progress.total if has_more or not todo else None

@@ -24,7 +24,7 @@ from cache.cluster.ids import PROCESS_TAG, Address
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.errors import NoQuorumError, RejectedError, UnavailableError
+from cache.errors import IndeterminateError, NoQuorumError, RejectedError, UnavailableError
 from cache.testing import MemberHandle, RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import add_hosts, node_of
 
@@ -36,7 +36,8 @@ KEYS: Final = range(8)
 def _run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path, **config: Any) -> None:
     async def stop_and_run(cluster: TestCluster) -> None:
         await add_hosts(cluster, folder, 3)
-        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        items = dict.fromkeys(KEYS, 100)
+        await cluster.member(0).run(lambda node: node.map("shop").set_many(items, tags=["red"]))
         for index in range(3):
             await cluster.remove_member(index)
         await cluster.restart(0)
@@ -64,6 +65,29 @@ def test_no_counter_restarts_before_the_last_host(tmp_path: Path, delta: float) 
         assert [100 + delta] * len(KEYS) == [await shop.incr(key, delta) for key in KEYS]
         await cluster.sleep(2.0)
         assert {1} == {await shop.incr(f"new {key}") for key in KEYS}
+
+    _run(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("by_tag", [False, True])
+def test_a_removal_reports_that_it_has_missed_a_dump(tmp_path: Path, by_tag: bool) -> None:
+    """It still removes the keys that are there. It succeeds once the dump has arrived."""
+
+    async def remove(node: Node) -> int:
+        shop = node.map("shop")
+        return await (shop.invalidate_tags("red") if by_tag else shop.clear())
+
+    async def scenario(cluster: TestCluster) -> None:
+        first = cluster.member(0)
+        await first.run(lambda node: node.map("shop").set("new", 1, tags=["red"]))
+
+        with pytest.raises(IndeterminateError, match=r"removed 1 keys, but .* dump of a host"):
+            await first.run(remove)
+        assert not await first.map("shop").exists("new")
+
+        await cluster.restart(2)
+        await cluster.sleep(3.0)
+        assert len(KEYS) == await first.run(remove)
 
     _run(scenario, tmp_path)
 
