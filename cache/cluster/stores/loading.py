@@ -91,8 +91,13 @@ class Loading:
                 raise UnavailableError("only the key's owner may load it from the store")
             return response
         is_write = isinstance(message, Modify | Execute) and not _is_plain_read(message)
-        if is_write and message.map in self._stores.through:
-            return handler(message, peer)  # `WriteThrough` loads the key once it has locked it.
+        # `WriteThrough` loads a key once it has locked it. Invalidations load before, to share a query.
+        if (
+            is_write
+            and message.map in self._stores.through
+            and not self._stores.invalidates(message)
+        ):
+            return handler(message, peer)
         if not self._stores.needs_load(message):
             response = handler(message, peer)
             # A read checks again, because the entry may have expired since the first check.

@@ -44,7 +44,7 @@ from cache.cluster.loads.messages import (
     LoadTurn,
 )
 from cache.cluster.loads.owner import WAIT_SECONDS
-from cache.cluster.maps.messages import Execute, Modify
+from cache.cluster.maps.messages import Execute, Modification, Modify
 from cache.cluster.owner.operations import wire_ttl
 from cache.cluster.replication.commits import Commits
 from cache.cluster.replication.entries import Entry, Stamper, is_loaded, weight
@@ -695,6 +695,13 @@ class Stores:
             return False  # A retry gets the original response.
         return replica.peek(request.map, request.key, now) is None
 
+    def invalidates(self, request: object) -> bool:
+        """Return whether a request discards the cached value of its key, and keeps the row."""
+        return type(request) is Modify and (
+            request.name == Modification.INVALIDATE
+            or (request.name == Modification.DELETE and request.map not in self.writing)
+        )
+
     def stamper(self, map_name: str) -> Stamper:
         """Return the `Stamper` for an operation that follows `needs_load` without an await.
 
@@ -710,6 +717,8 @@ class Stores:
     async def bring_in(self, request: Any, deadline: float) -> None:  # Any: a request about one key
         """Load the key of `request`. On return, it is absent from memory only if the store lacks it.
 
+        An invalidation also accepts a row that was loaded and removed, so that concurrent ones share a query.
+
         Raises:
             UnavailableError: the loaded value was evicted at once; the caller retries.
         """
@@ -717,7 +726,7 @@ class Stores:
         found = await self.load(request.map, [place], deadline)
         if isinstance(request, Modify | Execute):
             self.check_deadline(request.map, deadline)
-        if self.needs_load(request) and found[place] is not None:
+        if self.needs_load(request) and found[place] is not None and not self.invalidates(request):
             raise UnavailableError(
                 f"a value loaded into {request.map!r} was removed before its use"
             )

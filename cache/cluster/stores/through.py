@@ -141,8 +141,10 @@ class WriteThrough:
             return []
         map_name, table = messages[0].map, self._replication.partitions.table
         async with self.locked(map_name, [(one.partition, one.key) for one in messages], deadline):
-            if isinstance(messages[0], Modify | Execute) and self._stores.needs_load(messages[0]):
-                await self._stores.bring_in(messages[0], deadline)  # These are never batched.
+            first = messages[0]  # Requests that read their key are never batched.
+            is_absent = isinstance(first, Modify | Execute) and self._stores.needs_load(first)
+            if is_absent and not self._stores.invalidates(first):
+                await self._stores.bring_in(first, deadline)
             decisions = [self._decide(message, decide, repeated, table) for message in messages]
             to_do = [one for one in decisions if isinstance(one, Decided)]
             try:

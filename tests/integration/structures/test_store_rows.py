@@ -14,6 +14,7 @@ from cache.cluster.opened import ClusterCache
 from cache.cluster.stores.loading import Loading
 from cache.sync import SyncCache
 from cache.testing import RecordingStore, TestCluster, run_cluster
+from tests.integration.slow_store import SlowResponses
 
 # Any: nodes, clients and caches, in the whole file.
 
@@ -86,6 +87,45 @@ def test_invalidating_a_blocking_cached_call_deletes_no_row() -> None:
         assert find.invalidate()
 
         assert "new" == find()
+
+
+@pytest.mark.parametrize("write", [None, "through", "behind"])
+def test_concurrent_invalidations_share_one_query(write: Any) -> None:
+    """With a query for each of them, the last ones would time out."""
+    store = SlowResponses(0.2)
+    store.rows["ada"] = "old"
+
+    async def compute() -> str:
+        return "computed"
+
+    async def call(node: Any) -> None:
+        find = node.map("users").cached(key="ada")(compute)
+
+        await asyncio.gather(*(find.invalidate() for _ in range(40)))
+
+        assert [["ada"]] == store.loads
+        store.rows["ada"] = "new"
+        assert "new" == await find()
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).run(call)
+
+    stores = {"users": StoreConfig(store=store, write=write)}
+    run_cluster(scenario, size=3, partition_count=2, stores=stores)
+
+
+def test_concurrent_deletes_share_one_query_if_they_keep_the_row() -> None:
+    store = SlowResponses(0.2)
+    store.rows["ada"] = "old"
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+
+        assert any(await asyncio.gather(*(users.delete("ada") for _ in range(40))))
+
+        assert [["ada"]] == store.loads
+
+    run_cluster(scenario, size=3, stores={"users": StoreConfig(store=store, write=None)})
 
 
 def test_loaded_rows_count_towards_the_size_of_a_reply(monkeypatch: pytest.MonkeyPatch) -> None:
