@@ -7,6 +7,7 @@ import json
 import socket
 import sys
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -57,6 +58,23 @@ async def test_increments_through_all_members_are_each_counted_once(cluster: Tes
     seen = [int(reply[1:]) for task in counting for reply in task.result()]
     assert sorted(seen) == list(range(1, 3001))
     assert await joined[0].map("resp:0").get("n") == 3000
+
+
+@cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
+async def test_flushall_empties_every_database_although_a_dump_is_missing(
+    cluster: TestCluster,
+) -> None:
+    member = cluster.member(0)
+    databases = [member.map(f"resp:{number}") for number in (0, 5)]
+    for database in databases:
+        await database.set("k", b"v")
+
+    with patch.object(member.node._services.replication.guarded, "partitions", {0}):
+        async with RawClient(address_of(cluster, 0)) as client:
+            reply = await client.ask(b"FLUSHALL")
+
+    assert b"dump of a host that has not started" in reply
+    assert [None, None] == [await database.get("k") for database in databases]
 
 
 @cluster_test("sockets", size=3, resp_bind="127.0.0.1:0")

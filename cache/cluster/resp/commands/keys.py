@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from functools import partial
 from random import Random
@@ -250,10 +251,12 @@ async def flushdb(client: Client, words: list[bytes]) -> Reply:
 
 
 async def flushall(client: Client, words: list[bytes]) -> Reply:
-    """FLUSHALL [ASYNC | SYNC]."""
+    """FLUSHALL [ASYNC | SYNC]. An error in one database does not spare the others."""
     _check_flush(words)
-    for database in range(DATABASES):
-        await client.shared.map(database).clear()
+    clears = [client.shared.map(database).clear() for database in range(DATABASES)]
+    for outcome in await asyncio.gather(*clears, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
     return OK
 
 
