@@ -860,9 +860,10 @@ def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
 
 
 @pytest.mark.parametrize("is_decorated", [False, True])
+@pytest.mark.parametrize("in_namespace", [False, True])
 @pytest.mark.parametrize("outcome", [bytearray(b"done"), LookupError("no such report")])
 def test_a_function_may_outlast_the_event_loop_of_its_cache(
-    is_decorated: bool, outcome: object
+    is_decorated: bool, in_namespace: bool, outcome: object
 ) -> None:
     """The member of a gunicorn worker leaves at a reload, although a slow request is still running."""
     loop = asyncio.new_event_loop()
@@ -879,11 +880,12 @@ def test_a_function_may_outlast_the_event_loop_of_its_cache(
             raise outcome
         return outcome
 
+    view = shop.namespace("reports") if in_namespace else shop
     try:
         found = (
-            cached(shop, ttl=60, key="report")(report)()
+            cached(view, ttl=60, key="report")(report)()
             if is_decorated
-            else shop.get_or_set("report", report)
+            else view.get_or_set("report", report)
         )
     except LookupError as error:
         found = error
