@@ -11,6 +11,8 @@ last run. The guard ends in one of three ways:
 
 A dump is outdated if a member stayed after it was written, or if a later run has written a dump. Its replicas
 end no guard, and its entries count as absent for increments.
+
+`clear` and `invalidate_tags` raise after they have passed a guarded partition, because they miss its entries.
 """
 
 from __future__ import annotations

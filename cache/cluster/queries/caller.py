@@ -182,7 +182,11 @@ class AllKeysOperations(Generic[V]):
         return await self._fan_out.count(lambda owned: CountEntries(self._name, owned), "size")
 
     async def clear(self) -> int:
-        """Remove every key that is present now; return how many. Later writes stay, and so do locks."""
+        """Remove every key that is present now; return how many. Later writes stay, and so do locks.
+
+        Raises:
+            IndeterminateError: some keys may remain, for example in the dump of a host that has not started.
+        """
         return await self._clear_prefix("")
 
     async def _clear_prefix(self, prefix: str) -> int:
@@ -197,7 +201,11 @@ class AllKeysOperations(Generic[V]):
         return count
 
     async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key that has one of `tags`, on all members; return how many."""
+        """Remove every key that has one of `tags`, on all members; return how many.
+
+        Raises:
+            IndeterminateError: some keys may remain, for example in the dump of a host that has not started.
+        """
         gone = list(check_tags(tags))
         self._flights.invalidate(gone)
         count = await self._fan_out.remove(

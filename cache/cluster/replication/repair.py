@@ -483,7 +483,7 @@ class Repair:
         return Done()
 
     def _on_shorten_ttls(self, message: ShortenTtls, peer: Peer) -> Reply:
-        """Correct this replica, and let a repair correct the others. A commit would bypass the window."""
+        """Correct this replica, and let a repair correct the others. A commit would delay writes."""
         ownership = self._replication.serve(message.partition, merging=True)
         now, replica, late = self._clock.monotonic(), ownership.replica, list[Key]()
         for one in message.lifetimes:

@@ -92,6 +92,20 @@ def test_a_removal_reports_that_it_has_missed_a_dump(tmp_path: Path, by_tag: boo
     _run(scenario, tmp_path)
 
 
+@pytest.mark.parametrize("partition", range(6))
+def test_one_partition_with_a_missing_dump_fails_a_removal(partition: int) -> None:
+    """Neither a later partition nor another owner hides it."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            node_of(cluster, index)._services.replication.guarded.partitions.add(partition)
+
+        with pytest.raises(IndeterminateError, match="dump of a host"):
+            await cluster.member(0).map("shop").clear()
+
+    run_cluster(scenario, size=3, partition_count=6)
+
+
 def test_no_counter_restarts_while_the_last_host_loads_its_dump(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         await cluster.restart(1)
