@@ -349,9 +349,9 @@ class Leaving:
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._replication.budget.remove_share_floor()
         logger.warning(
-            "leaving.few_members staying=%d needed=%d: entries beyond their limits may be evicted."
-            " If fewer members will run than are needed, leave a quarter of each limit free. Otherwise start"
-            " the new members first, stop all members together, or give data=false to those that stay",
+            "leaving.few_members staying=%d needed=%d: the other members may lack room, so backups can"
+            " be missing for a minute, and entries can be evicted. Start the successor first or at once."
+            " In a full stop, stop all members together, and give data=false to scripts that stay",
             *(len(staying), needed),
         )
 

@@ -8,6 +8,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 * When an owner dies, the first complete backup is promoted immediately.
 * While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
 * Replicas span hosts and zones. That is deferred while it would take a member over its limit.
+  So is the replacement of the backups of a member that has left, but not of one that has died.
 * Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
   joins the branches: the one that more members use is kept, and the other becomes an ancestor. The members
   of that other branch then offer their data to the owners.
@@ -37,6 +38,12 @@ from cache.cluster.partitions.table import (
 RELIEF_MIN: Final = 0.1
 """A spread is deferred only if the fullest member then holds at least this fraction fewer replicas."""
 
+OVERFILL_MIN: Final = 1.05
+"""Backups are deferred only if they would fill a member beyond this multiple of its limit.
+
+A full cache grows a little while old and new workers overlap, and no further worker follows then.
+"""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
@@ -62,18 +69,30 @@ class _Basis:
 
 
 class Coordinator:
-    """Holds the current table and computes the next one."""
+    """Holds the current table and computes the next one.
 
-    def __init__(self, me: MemberId, *, partition_count: int, replica_count: int) -> None:
+    Args:
+        may_defer_backups: whether a partition may go without backups for a while, to prevent evictions.
+    """
+
+    def __init__(
+        self,
+        me: MemberId,
+        *,
+        partition_count: int,
+        replica_count: int,
+        may_defer_backups: bool = False,
+    ) -> None:
         self.table: Table = empty_table(partition_count)
         self.version_floor = 0
         """A version that all tables of this coordinator exceed."""
         self.measure_fill: Callable[[], float] = lambda: 0.0
         """Returns the size of all entries without backups, as a multiple of one member's limit."""
         self.deferred_spread: list[tuple[MemberId, ...]] | None = None
-        """The targets that span hosts and zones, while other targets replace them; see `_place`."""
+        """The complete targets that span hosts and zones, while others replace them; see `_place`."""
         self._me = me
         self._replica_count = replica_count
+        self._may_defer_backups = may_defer_backups
         self._candidates: tuple[Candidate, ...] = ()
         self._targets: list[tuple[MemberId, ...]] = []
         self._caught_up: dict[tuple[int, MemberId], None] = {}
@@ -193,27 +212,40 @@ class Coordinator:
         if candidates == self._candidates and self._targets:
             return
         previous = self._targets or [row.replicas + row.joining for row in self.table.rows]
+        gone = set(chain.from_iterable(previous)).difference(one.id for one in candidates)
+        is_planned = gone <= {one.id for one in members} and (bool(gone) or self.defers_backups())
         self._candidates, self.deferred_spread = candidates, None
         if candidates:
-            self._place(previous)
+            self._place(previous, may_defer_backups=self._may_defer_backups and is_planned)
         else:  # Everybody is leaving: data stays where it is.
             self._targets = [() for _ in self.table.rows]
 
-    def _place(self, previous: Sequence[Sequence[MemberId]]) -> None:
-        """Set the targets. Ignore hosts and zones if a spread would overfill a member.
+    def _place(self, previous: Sequence[Sequence[MemberId]], *, may_defer_backups: bool) -> None:
+        """Set the targets. If a spread would overfill a member, ignore hosts and zones, or omit backups.
 
         Workers start and stop one by one. Of two hosts, the first or last worker of one would get a replica
         of every partition, and the whole cache would have to shrink to that worker's limit.
+        While one of them restarts, the other would evict half of a full cache to make room for backups.
         """
         spread = self._targets = assign(previous, self._candidates, self._replica_count)
-        if (most := _most_replicas(spread)) <= _most_replicas(previous):
-            return
-        if most * self.measure_fill() <= len(spread):
+        most, held = _most_replicas(spread), _most_replicas(previous)
+        if most <= held or most * (fill := self.measure_fill()) <= len(spread):
             return
         anywhere = [replace(one, host=None, zone=None) for one in self._candidates]
         even = assign(previous, anywhere, self._replica_count)
-        if _most_replicas(even) <= (1 - RELIEF_MIN) * most:
+        even_most = _most_replicas(even)
+        if may_defer_backups and even_most > held and even_most * fill > OVERFILL_MIN * len(spread):
+            fewer = _without_new_backups(previous, even, replicas_max=held)
+            if _most_replicas(fewer) < even_most:
+                self._targets, self.deferred_spread = fewer, spread
+                return
+        if even_most <= (1 - RELIEF_MIN) * most:
             self._targets, self.deferred_spread = even, spread
+
+    def defers_backups(self) -> bool:
+        """Return whether the targets omit backups that the members could hold only by evicting."""
+        pairs = zip(self._targets, self.deferred_spread or (), strict=False)
+        return any(len(target) < len(complete) for target, complete in pairs)
 
     def spread_now(self) -> bool:
         """Aim for the deferred spread although it may cause evictions; return whether there was one."""
@@ -303,7 +335,7 @@ class Coordinator:
             owner, serving = replicas[0], row.owner
             if owner in (target[0], released) or owner != serving:
                 spare = [member for member in replicas if member not in target]
-                replicas = [*target, *spare[: self._replica_count - len(target)]]
+                replicas = [*target, *spare[: max(0, self._replica_count - len(self._candidates))]]
             else:
                 releasing = owner
         if not replicas:
@@ -371,11 +403,12 @@ def _candidates(members: Sequence[Member]) -> tuple[Candidate, ...]:
 
 
 def count_unspread(table: Table, members: Sequence[Member], replica_count: int) -> int:
-    """Count the partitions whose holders span fewer hosts or zones than they could."""
+    """Count the partitions whose holders span fewer members, hosts or zones than they could."""
     candidates = _candidates([member for member in members if member.id in table.addresses])
     hosts = {one.id: (one.zone, one.host or one.id) for one in candidates}
     zones = {one.id: (one.zone, "") for one in candidates}
-    levels = [(places, min(replica_count, len(set(places.values())))) for places in (hosts, zones)]
+    each = {one.id: (one.zone, one.id) for one in candidates}
+    levels = [(by, min(replica_count, len(set(by.values())))) for by in (each, hosts, zones)]
 
     def is_spread(row: Row) -> bool:
         return all(
@@ -384,6 +417,27 @@ def count_unspread(table: Table, members: Sequence[Member], replica_count: int) 
         )
 
     return sum(count for row, count in Counter(table.rows).items() if not is_spread(row))
+
+
+def _without_new_backups(
+    previous: Sequence[Sequence[MemberId]],
+    targets: Sequence[tuple[MemberId, ...]],
+    *,
+    replicas_max: int,
+) -> list[tuple[MemberId, ...]]:
+    """Return the `previous` holders that stay, and those of `targets` that have room for another replica.
+
+    A member has room below `replicas_max`. A partition without a holder gets one in any case.
+    """
+    staying = set(chain.from_iterable(targets))
+    rows = [[one for one in holders if one in staying] for holders in previous]
+    counts = Counter(chain.from_iterable(rows))
+    for row, target in sorted(zip(rows, targets, strict=True), key=lambda pair: len(pair[0])):
+        for member in sorted((one for one in target if one not in row), key=counts.__getitem__):
+            if not row or (len(row) < len(target) and counts[member] < replicas_max):
+                row.append(member)
+                counts[member] += 1
+    return [tuple(row[: len(target)]) for row, target in zip(rows, targets, strict=True)]
 
 
 def _most_replicas(rows: Iterable[Sequence[MemberId]]) -> int:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, TypeVar
 from cache.asyncio_cleanup import FutureWaiters, time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
+from cache.cluster.config.stores import BEHIND
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
@@ -99,7 +100,7 @@ COMPARE_INTERVAL: Final = 1.0
 """Seconds between two comparisons of a member's table with the coordinator's."""
 
 SPREAD_DELAY: Final = 60.0
-"""Seconds for which replicas may share a host or zone to prevent evictions; see `Coordinator._place`."""
+"""Seconds for which replicas may share a host or be missing; see `Coordinator._place`."""
 
 RELEASE_WAIT: Final = 0.5
 """Seconds for which the next table waits for releases, unless a member has joined or died."""
@@ -156,6 +157,7 @@ class PartitionService:
             self._me,
             partition_count=config.partition_count,
             replica_count=config.replica_count,
+            may_defer_backups=_may_defer_backups(config),
         )
         self.lost: dict[int, int] = {}
         """Partitions that lost all replicas, also on the other side of a split, with the table version."""
@@ -848,15 +850,17 @@ class PartitionService:
             self._spread_due = asyncio.get_running_loop().time() + SPREAD_DELAY
 
     async def _spread_later(self) -> None:
-        logger.info("partitions.spread_deferred: replicas share a host or zone, to avoid evictions")
+        logger.info(
+            "partitions.spread_deferred: replicas are missing or share a host, to avoid evictions"
+        )
         now = asyncio.get_running_loop().time()
         await asyncio.sleep(
             SPREAD_DELAY if self._spread_due is None else max(0, self._spread_due - now)
         )
         if self.coordinator_id() == self._me and self._coordinator.spread_now():
             logger.warning(
-                "partitions.uneven_hosts: entries may be evicted, because one host or zone still has too"
-                " few members for its replicas. Start its other workers, or raise their limits"
+                "partitions.uneven_hosts: entries may be evicted, because the cluster, a host or a zone"
+                " still has too few members for its replicas. Start the other workers, or raise the limits"
             )
             self._wake.set()
 
@@ -1038,3 +1042,9 @@ def _holders(table: Table) -> set[MemberId]:
 def _are_forks(one: Table, other: Table) -> bool:
     """Return whether two tables lie on different branches."""
     return not one.descends_from(other.id) and not other.descends_from(one.id)
+
+
+def _may_defer_backups(config: ClusterConfig) -> bool:
+    """Return whether nothing but cached entries depends on backups: no quorum, and no write-behind queue."""
+    has_queues = any(one.write == BEHIND for one in config.stores.values())
+    return config.write_quorum is None and config.read_quorum == 1 and not has_queues

@@ -383,6 +383,80 @@ def test_the_first_worker_of_a_returning_host_does_not_shrink_the_cache(
     assert (workers == 1) == caplog.text.count("partitions.uneven_hosts")
 
 
+async def _full_cache(cluster: TestCluster, hosts: str) -> int:
+    """Start a worker on each of `hosts`, fill the cache beyond its limit, and return its size."""
+    for host in hosts:
+        await cluster.add_member(host=host)
+    await cluster.wait_for_convergence()
+    pages = cluster.member(0).map("m")
+    for start in range(0, 300 * len(hosts), 50):
+        await pages.set_many(dict.fromkeys(range(start, start + 50), VALUE))
+    await cluster.sleep(2.0)
+    return await pages.size()
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("hosts", ["aaaa", "aabb", "aabbcc", "abc", "aaaabbbb"])
+def test_a_rolling_deploy_keeps_a_full_cache(hosts: str) -> None:
+    """Each step stops a host, or one worker of a single host, and starts its successors 10 s later."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        before = await _full_cache(cluster, hosts)
+        size = 1 if len(set(hosts)) == 1 else hosts.count("a")
+        for first in range(0, len(hosts), size):
+            await asyncio.gather(*map(cluster.remove_member, range(first, first + size)))
+            await cluster.sleep(10.0)
+            for _ in range(size):
+                last = await cluster.add_member(host=hosts[first])
+                await cluster.sleep(1.0)
+            await cluster.wait_for_convergence()
+
+        assert await last.map("m").size() > 0.9 * before
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+
+
+@pytest.mark.sim
+def test_a_full_cache_gets_its_backups_if_no_successor_starts() -> None:
+    """A new coordinator does not extend the wait, and `cache ready` fails meanwhile."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        before = await _full_cache(cluster, "aaaaa")
+        await cluster.remove_member(0)
+        await cluster.sleep(0.6 * SPREAD_DELAY)
+        assert before == await cluster.member(4).map("m").size()
+        assert all(_node(cluster, index).stats().unsettled for index in range(1, 5))
+
+        await cluster.remove_member(1)
+        await cluster.sleep(0.6 * SPREAD_DELAY)
+
+        assert {2} == {len(row.replicas) for row in _node(cluster, 4).partition_table().rows}
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"write_quorum": 2},
+        {"read_quorum": 2},
+        {"stores": {"other": StoreConfig(store=RecordingStore(), write="behind")}},
+    ],
+    ids=lambda config: next(iter(config)),
+)
+def test_backups_are_not_deferred_if_a_quorum_or_a_queue_needs_them(config: dict[str, Any]) -> None:
+    # Any: settings of the cluster.
+    async def scenario(cluster: TestCluster) -> None:
+        await _full_cache(cluster, "aaaa")
+
+        await cluster.remove_member(0)
+
+        assert {2} == {len(row.replicas) for row in _node(cluster, 1).partition_table().rows}
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **config)
+
+
 async def _overloaded_lone_worker(cluster: TestCluster) -> MemberHandle:
     """Store more than one member can hold, and start the first worker of a second host."""
     await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))

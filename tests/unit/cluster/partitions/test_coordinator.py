@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -545,3 +546,49 @@ def test_a_deferred_spread_counts_as_unsettled_and_can_be_enforced() -> None:
 
     assert 20 == most_replicas(coordinator)
     assert not coordinator.spread_now()
+
+
+def full_workers(fill: float) -> tuple[Coordinator, list[Member]]:
+    """Four workers have ten replicas each, of 20 partitions."""
+    members = [Member(id=MemberId(f"m{number}#1"), address=Address("h:1")) for number in range(4)]
+    coordinator = Coordinator(
+        members[0].id, partition_count=20, replica_count=2, may_defer_backups=True
+    )
+    coordinator.measure_fill = lambda: fill
+    coordinator.advance(members)
+    return coordinator, members
+
+
+@pytest.mark.parametrize(("fill", "most"), [(1.4, 14), (1.5, 14), (1.6, 10), (2.0, 10)])
+def test_a_leave_defers_backups_only_if_they_would_overfill_a_member(
+    fill: float, most: int
+) -> None:
+    coordinator, members = full_workers(fill)
+
+    coordinator.advance([*members[:3], replace(members[3], leaving=True)])
+
+    assert most == most_replicas(coordinator)
+    assert all(coordinator._targets)
+    assert (most == 10) == coordinator.defers_backups()
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_death_defers_no_backup_and_ends_a_deferral(*, has_left: bool) -> None:
+    coordinator, members = full_workers(2.0)
+    if has_left:
+        coordinator.advance([*members[:3], replace(members[3], leaving=True)])
+
+    coordinator.advance(members[: 2 if has_left else 3])
+
+    assert {2} == set(map(len, coordinator._targets))
+
+
+def test_the_first_of_two_successors_gets_no_more_replicas_than_the_others() -> None:
+    coordinator, members = full_workers(2.0)
+    coordinator.advance([*members[:2], *(replace(one, leaving=True) for one in members[2:])])
+    most = most_replicas(coordinator)
+
+    coordinator.advance([*members[:2], replace(members[2], id=MemberId("m2#2"))])
+
+    assert most == most_replicas(coordinator)
+    assert coordinator.defers_backups()
