@@ -2,13 +2,19 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from typing import Any
 
 import pytest
 
 from cache.cluster import DistributedMap, StoreConfig
 from cache.cluster.maps import removals
+from cache.cluster.maps.messages import InvalidateTags, Modification, Modify
+from cache.cluster.wire.messages import NEVER
+from cache.codec import encode_key
+from cache.errors import UnavailableError
 from cache.testing import RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import node_of, run_on
+from tests.integration.slow_store import SlowResponses
 
 
 async def _replace(users: DistributedMap[str]) -> int:
@@ -76,3 +82,51 @@ def test_the_first_attempt_of_a_clear_spares_writes_that_follow_its_retry(
         assert ("after", "after") == (await users.get(after), rows.rows.get(after))
 
     run_cluster(scenario, size=2, partition_count=8, stores={"users": StoreConfig(store=rows)})
+
+
+def test_the_first_attempt_of_an_invalidation_begins_no_partition_after_its_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The first attempt yields after partition 0. A retry and a write follow."""
+    monkeypatch.setattr(removals, "SLICE_KEYS", -1)
+
+    async def scenario(cluster: TestCluster) -> None:
+        node = node_of(cluster, 0)
+        users = node.map("users")
+        invalidate: Any = node._rpc._handlers[InvalidateTags]  # Any: it needs no peer
+        key = next(key for key in range(100) if users.partition_of(key) == 1)
+
+        async def retry_and_write() -> None:
+            await invalidate(InvalidateTags("users", [], ["t"], 7), None)
+            await users.set(key, "later", tags=["t"])
+
+        async def race() -> None:
+            first = invalidate(InvalidateTags("users", [0, 1], ["t"], 7), None)
+            await asyncio.gather(first, retry_and_write())
+
+        await run_on(cluster, 0, race)
+
+        assert "later" == await cluster.member(0).map("users").get(key)
+
+    run_cluster(scenario, size=1, partition_count=2)
+
+
+def test_a_write_that_has_waited_for_a_load_does_not_run_in_a_new_epoch() -> None:
+    """The earlier writes of its pipeline may have been rolled back, so the caller must retry them first."""
+    rows = SlowResponses(1.0)
+
+    async def scenario(cluster: TestCluster) -> None:
+        node = node_of(cluster, 0)
+        request = Modify("users", 0, encode_key("ada"), 7, Modification.ADD, b"\x01", NEVER, 0)
+        modify: Any = node._rpc._handlers[Modify]  # Any: it needs no peer
+        adding = asyncio.ensure_future(run_on(cluster, 0, lambda: modify(request, None)))
+        await cluster.sleep(0.1)
+
+        node._services.partitions._coordinator.renew([0])
+        node._services.partitions._wake.set()
+
+        with pytest.raises(UnavailableError, match="moved while the request waited"):
+            await adding
+
+    stores = {"users": StoreConfig(store=rows, write="behind")}
+    run_cluster(scenario, size=1, partition_count=1, stores=stores)

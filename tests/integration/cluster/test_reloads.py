@@ -149,6 +149,26 @@ def test_two_hosts_with_every_partition_wait_for_the_last_write_of_the_third(
     run_cluster(scenario, world="simulated", size=0, partition_count=8)
 
 
+def test_an_owner_leaves_only_when_a_leaving_backup_has_its_writes() -> None:
+    """That backup is promoted, and serves until its own leave ends."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner = await cluster.owner_of(0)
+        backup = node_of(cluster, 1 - owner)
+        cluster.link(owner, 1 - owner, bandwidth=2_000_000)
+        for key in range(6):
+            await cluster.member(owner).map("shop").set(key, bytes(1_000_000))
+        await run_on(cluster, 1 - owner, backup._services.leaving._announce)
+        await cluster.sleep(0.1)
+        assert not await cluster.member(1 - owner).holds("shop", 5)
+
+        await cluster.remove_member(owner)
+
+        assert await cluster.member(1 - owner).holds("shop", 5)
+
+    run_cluster(scenario, size=2, partition_count=1, write_quorum=1)
+
+
 def test_a_full_stop_keeps_the_writes_that_a_backup_still_lacks(tmp_path: Path) -> None:
     """The slow backup starts first. If it had left last, as the owner, it would wait for no other dump."""
 

@@ -128,6 +128,29 @@ def test_concurrent_deletes_share_one_query_if_they_keep_the_row() -> None:
     run_cluster(scenario, size=3, stores={"users": StoreConfig(store=store, write=None)})
 
 
+@pytest.mark.parametrize("write", ["through", "behind"])
+def test_a_delete_finds_its_row_after_a_concurrent_invalidation(write: Any) -> None:
+    """The invalidation removes the value that their shared query has loaded."""
+    store = SlowResponses(0.2)
+    store.rows["ada"] = "old"
+
+    async def compute() -> str:
+        return "computed"
+
+    async def call(node: Any) -> None:
+        users = node.map("users")
+        find = users.cached(key="ada")(compute)
+
+        _, was_present = await asyncio.gather(find.invalidate(), users.delete("ada"))
+
+        assert was_present
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).run(call)
+
+    run_cluster(scenario, size=1, stores={"users": StoreConfig(store=store, write=write)})
+
+
 def test_loaded_rows_count_towards_the_size_of_a_reply(monkeypatch: pytest.MonkeyPatch) -> None:
     store = RecordingStore()
     store.rows.update(dict.fromkeys(range(8), bytes(1000)))
