@@ -16,6 +16,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -38,10 +39,16 @@ from cache.cluster.partitions.table import (
 RELIEF_MIN: Final = 0.1
 """A spread is deferred only if the fullest member then holds at least this fraction fewer replicas."""
 
-OVERFILL_MIN: Final = 1.05
-"""Backups are deferred only if they would fill a member beyond this multiple of its limit.
+DEFERRAL_BEGINS_ABOVE: Final = 1.05
+"""Backups are deferred if they would fill a member beyond this multiple of its memory limit.
 
 A full cache grows a little while old and new workers overlap, and no further worker follows then.
+"""
+
+DEFERRAL_ENDS_BELOW: Final = 0.75
+"""A successor that leaves the members fuller than this ends no deferral, unless it is the last one.
+
+Partitions differ in size, so a nearly full member evicts.
 """
 
 
@@ -69,30 +76,20 @@ class _Basis:
 
 
 class Coordinator:
-    """Holds the current table and computes the next one.
+    """Holds the current table and computes the next one."""
 
-    Args:
-        may_defer_backups: whether a partition may go without backups for a while, to prevent evictions.
-    """
-
-    def __init__(
-        self,
-        me: MemberId,
-        *,
-        partition_count: int,
-        replica_count: int,
-        may_defer_backups: bool = False,
-    ) -> None:
+    def __init__(self, me: MemberId, *, partition_count: int, replica_count: int) -> None:
         self.table: Table = empty_table(partition_count)
         self.version_floor = 0
         """A version that all tables of this coordinator exceed."""
         self.measure_fill: Callable[[], float] = lambda: 0.0
         """Returns the size of all entries without backups, as a multiple of one member's limit."""
+        self.measure_memory: Callable[[], float] = lambda: 0.0
+        """Like `measure_fill`, but without the limits of maps. It returns 0 if no backup may be deferred."""
         self.deferred_spread: list[tuple[MemberId, ...]] | None = None
         """The complete targets that span hosts and zones, while others replace them; see `_place`."""
         self._me = me
         self._replica_count = replica_count
-        self._may_defer_backups = may_defer_backups
         self._candidates: tuple[Candidate, ...] = ()
         self._targets: list[tuple[MemberId, ...]] = []
         self._caught_up: dict[tuple[int, MemberId], None] = {}
@@ -213,33 +210,46 @@ class Coordinator:
             return
         previous = self._targets or [row.replicas + row.joining for row in self.table.rows]
         gone = set(chain.from_iterable(previous)).difference(one.id for one in candidates)
-        is_planned = gone <= {one.id for one in members} and (bool(gone) or self.defers_backups())
+        memory_max = math.inf
+        if gone <= {one.id for one in members}:  # No holder has died.
+            if self.defers_backups():
+                memory_max = DEFERRAL_ENDS_BELOW
+            elif gone:
+                memory_max = DEFERRAL_BEGINS_ABOVE
         self._candidates, self.deferred_spread = candidates, None
         if candidates:
-            self._place(previous, may_defer_backups=self._may_defer_backups and is_planned)
+            self._place(previous, memory_max)
         else:  # Everybody is leaving: data stays where it is.
             self._targets = [() for _ in self.table.rows]
 
-    def _place(self, previous: Sequence[Sequence[MemberId]], *, may_defer_backups: bool) -> None:
+    def _place(self, previous: Sequence[Sequence[MemberId]], memory_max: float) -> None:
         """Set the targets. If a spread would overfill a member, ignore hosts and zones, or omit backups.
 
         Workers start and stop one by one. Of two hosts, the first or last worker of one would get a replica
         of every partition, and the whole cache would have to shrink to that worker's limit.
         While one of them restarts, the other would evict half of a full cache to make room for backups.
+
+        Args:
+            previous: the holders of each partition.
+            memory_max: the multiple of its memory limit above which a member gets no new backups.
         """
         spread = self._targets = assign(previous, self._candidates, self._replica_count)
         most, held = _most_replicas(spread), _most_replicas(previous)
-        if most <= held or most * (fill := self.measure_fill()) <= len(spread):
+        if most <= held:
+            return
+        overfills = most * self.measure_fill() > len(spread)
+        memory_per_replica = self.measure_memory() / len(spread)
+        if not overfills and most * memory_per_replica <= memory_max:
             return
         anywhere = [replace(one, host=None, zone=None) for one in self._candidates]
         even = assign(previous, anywhere, self._replica_count)
         even_most = _most_replicas(even)
-        if may_defer_backups and even_most > held and even_most * fill > OVERFILL_MIN * len(spread):
+        if even_most > held and even_most * memory_per_replica > memory_max:
             fewer = _without_new_backups(previous, even, replicas_max=held)
             if _most_replicas(fewer) < even_most:
                 self._targets, self.deferred_spread = fewer, spread
                 return
-        if even_most <= (1 - RELIEF_MIN) * most:
+        if overfills and even_most <= (1 - RELIEF_MIN) * most:
             self._targets, self.deferred_spread = even, spread
 
     def defers_backups(self) -> bool:

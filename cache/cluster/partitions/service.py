@@ -22,7 +22,6 @@ from typing import Final, NamedTuple, TypeVar
 from cache.asyncio_cleanup import FutureWaiters, time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.stores import BEHIND
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.members import Member, MemberState, quorum_count
 from cache.cluster.membership.service import MembershipService
@@ -157,7 +156,6 @@ class PartitionService:
             self._me,
             partition_count=config.partition_count,
             replica_count=config.replica_count,
-            may_defer_backups=_may_defer_backups(config),
         )
         self.lost: dict[int, int] = {}
         """Partitions that lost all replicas, also on the other side of a split, with the table version."""
@@ -213,9 +211,17 @@ class PartitionService:
         """Set the function that stops serving partitions and returns those that are ready to move."""
         self._releaser = releaser
 
-    def set_fill_gauge(self, measure_fill: Callable[[], float]) -> None:
-        """Set `Coordinator.measure_fill`."""
-        self._coordinator.measure_fill = measure_fill
+    def set_gauges(self, *, fill: Callable[[], float], memory_bytes: Callable[[], float]) -> None:
+        """Set `Coordinator.measure_fill` and `Coordinator.measure_memory`.
+
+        Backups are never deferred if a quorum or the writes to a store need them. Nor are they for the limit
+        of a map, because all other maps would lose their backups, too.
+        """
+        config, limit = self._config, self._config.limits.memory_bytes_max
+        has_quorum = config.write_quorum is not None or config.read_quorum > 1
+        self._coordinator.measure_fill = fill
+        if limit and not has_quorum and not any(one.write for one in config.stores.values()):
+            self._coordinator.measure_memory = lambda: memory_bytes() / limit
 
     def start(self) -> None:
         """Start following the coordinator, and coordinate whenever this member is elected."""
@@ -1042,9 +1048,3 @@ def _holders(table: Table) -> set[MemberId]:
 def _are_forks(one: Table, other: Table) -> bool:
     """Return whether two tables lie on different branches."""
     return not one.descends_from(other.id) and not other.descends_from(one.id)
-
-
-def _may_defer_backups(config: ClusterConfig) -> bool:
-    """Return whether nothing but cached entries depends on backups: no quorum, and no write-behind queue."""
-    has_queues = any(one.write == BEHIND for one in config.stores.values())
-    return config.write_quorum is None and config.read_quorum == 1 and not has_queues

@@ -715,9 +715,9 @@ class Stores:
         return stamper
 
     async def bring_in(self, request: Any, deadline: float) -> None:  # Any: a request about one key
-        """Load the key of `request`. Except for an invalidation, it is then absent only if it has no row.
+        """Load the key of `request`. Afterwards, an absent key has no row.
 
-        An invalidation accepts a row that was loaded and removed, so that concurrent ones share a query.
+        An invalidation may also find the loaded value already removed, so that concurrent ones share a query.
 
         Raises:
             UnavailableError: the loaded value was evicted at once; the caller retries.

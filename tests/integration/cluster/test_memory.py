@@ -396,7 +396,7 @@ async def _full_cache(cluster: TestCluster, hosts: str) -> int:
 
 
 @pytest.mark.sim
-@pytest.mark.parametrize("hosts", ["aaaa", "aabb", "aabbcc", "abc", "aaaabbbb"])
+@pytest.mark.parametrize("hosts", ["aaaa", "aabb", "aabbcc", "abc", "aaaabbbb", "aaabbbccc"])
 def test_a_rolling_deploy_keeps_a_full_cache(hosts: str) -> None:
     """Each step stops a host, or one worker of a single host, and starts its successors 10 s later."""
 
@@ -442,10 +442,12 @@ def test_a_full_cache_gets_its_backups_if_no_successor_starts() -> None:
         {"write_quorum": 2},
         {"read_quorum": 2},
         {"stores": {"other": StoreConfig(store=RecordingStore(), write="behind")}},
+        {"stores": {"other": StoreConfig(store=RecordingStore(), write="through")}},
+        {"maps": {"m": MapPolicy(max_entries=200)}, "limits": LimitsConfig()},
     ],
-    ids=lambda config: next(iter(config)),
+    ids=["write_quorum", "read_quorum", "write-behind", "write-through", "limit of a map"],
 )
-def test_backups_are_not_deferred_if_a_quorum_or_a_queue_needs_them(config: dict[str, Any]) -> None:
+def test_these_settings_defer_no_backups(config: dict[str, Any]) -> None:
     # Any: settings of the cluster.
     async def scenario(cluster: TestCluster) -> None:
         await _full_cache(cluster, "aaaa")
@@ -454,7 +456,7 @@ def test_backups_are_not_deferred_if_a_quorum_or_a_queue_needs_them(config: dict
 
         assert {2} == {len(row.replicas) for row in _node(cluster, 1).partition_table().rows}
 
-    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **config)
+    run_cluster(scenario, size=0, partition_count=64, **{"limits": ROOM, **config})
 
 
 async def _overloaded_lone_worker(cluster: TestCluster) -> MemberHandle:

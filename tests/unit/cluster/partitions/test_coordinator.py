@@ -551,10 +551,8 @@ def test_a_deferred_spread_counts_as_unsettled_and_can_be_enforced() -> None:
 def full_workers(fill: float) -> tuple[Coordinator, list[Member]]:
     """Four workers have ten replicas each, of 20 partitions."""
     members = [Member(id=MemberId(f"m{number}#1"), address=Address("h:1")) for number in range(4)]
-    coordinator = Coordinator(
-        members[0].id, partition_count=20, replica_count=2, may_defer_backups=True
-    )
-    coordinator.measure_fill = lambda: fill
+    coordinator = Coordinator(members[0].id, partition_count=20, replica_count=2)
+    coordinator.measure_fill = coordinator.measure_memory = lambda: fill
     coordinator.advance(members)
     return coordinator, members
 
@@ -583,8 +581,9 @@ def test_a_death_defers_no_backup_and_ends_a_deferral(*, has_left: bool) -> None
     assert {2} == set(map(len, coordinator._targets))
 
 
-def test_the_first_of_two_successors_gets_no_more_replicas_than_the_others() -> None:
-    coordinator, members = full_workers(2.0)
+@pytest.mark.parametrize("fill", [1.2, 2.0], ids=["nearly full", "overfull"])
+def test_the_first_of_two_successors_gets_no_more_replicas_than_the_others(fill: float) -> None:
+    coordinator, members = full_workers(fill)
     coordinator.advance([*members[:2], *(replace(one, leaving=True) for one in members[2:])])
     most = most_replicas(coordinator)
 
