@@ -333,10 +333,7 @@ def _build_upper_layers(
     map_owner = _build_map_owner(context, membership, replicating)
     dumps = _dumps(context, membership, replication, repair, timekeeping, map_owner.through)
     upkeep.on_resume, upkeep.rescan_siblings = dumps.resume, context.finder.rescan
-    partitions.set_gauges(
-        fill=lambda: dumps.writer.footprint().fill(replication.config),
-        memory_bytes=lambda: dumps.writer.footprint().memory_bytes,
-    )
+    partitions.set_fill_gauge(lambda: dumps.writer.footprint().fill(replication.config))
     memory, rng = context.environment.shared_memory, context.environment.seed("inboxes")
     shared_reader = SharedReader(replication, membership, memory, rng, metrics)
     router = _router(context, replication, map_owner, shared_reader)

@@ -133,6 +133,13 @@ class ClusterConfig:
     always use the owner.
     """
 
+    defer_backups: bool = False
+    """Whether the backups of a member that has left may be missing for a minute, if the other members would
+    have to evict for them. A full cache then outlasts a rolling deploy. A crash or hang in that minute loses
+    entries and locks of all maps, so the default evicts instead. The setting of the oldest member with data
+    applies. It excludes a `write_quorum`, a `read_quorum` above 1, and stores that are written.
+    """
+
     member_quorum: int = 1
     """Minimum number of live members. While this member sees fewer, operations raise `NoQuorumError`."""
 
@@ -282,6 +289,7 @@ class ClusterConfig:
         object.__setattr__(self, "maps", dict(self.maps))
         check_maps("stores", self.stores, StoreConfig)
         object.__setattr__(self, "stores", {plain(k): v for k, v in self.stores.items()})
+        self._check_deferral()
         rule = (
             f"must not be above {OPERATION_TIMEOUT_MAX:.0f} s; repeat a longer operation yourself"
         )
@@ -395,6 +403,17 @@ class ClusterConfig:
         require(
             size <= METADATA_BYTES_MAX, "tags", f"{size} bytes", f"over {METADATA_BYTES_MAX} bytes"
         )
+
+    def _check_deferral(self) -> None:
+        defers = self.defer_backups
+        require(isinstance(defers, bool), "defer_backups", defers, "must be True or False")
+        has_quorum = self.write_quorum is not None or self.read_quorum > 1
+        needs_backups = has_quorum or any(one.write for one in self.stores.values())
+        rule = (
+            "must be False with a write_quorum, a read_quorum above 1 or a store that is written,"
+            " because they need the backups. Leave room in the limits instead"
+        )
+        require(not (defers and needs_backups), "defer_backups", defers, rule)
 
     def _check_quorums(self) -> None:
         require_at_most(self, partition_count=PARTITION_COUNT_MAX, replica_count=REPLICA_COUNT_MAX)

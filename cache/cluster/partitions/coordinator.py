@@ -8,7 +8,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 * When an owner dies, the first complete backup is promoted immediately.
 * While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
 * Replicas span hosts and zones. That is deferred while it would take a member over its limit.
-  So is the replacement of the backups of a member that has left, but not of one that has died.
+  With `ClusterConfig.defer_backups`, so are the backups of a member that has left, but not died.
 * Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
   joins the branches: the one that more members use is kept, and the other becomes an ancestor. The members
   of that other branch then offer their data to the owners.
@@ -40,7 +40,7 @@ RELIEF_MIN: Final = 0.1
 """A spread is deferred only if the fullest member then holds at least this fraction fewer replicas."""
 
 DEFERRAL_BEGINS_ABOVE: Final = 1.05
-"""Backups are deferred if they would fill a member beyond this multiple of its memory limit.
+"""Backups are deferred if they would fill a member beyond this multiple of its limit.
 
 A full cache grows a little while old and new workers overlap, and no further worker follows then.
 """
@@ -84,8 +84,8 @@ class Coordinator:
         """A version that all tables of this coordinator exceed."""
         self.measure_fill: Callable[[], float] = lambda: 0.0
         """Returns the size of all entries without backups, as a multiple of one member's limit."""
-        self.measure_memory: Callable[[], float] = lambda: 0.0
-        """Like `measure_fill`, but without the limits of maps. It returns 0 if no backup may be deferred."""
+        self.may_defer_backups = False
+        """See `ClusterConfig.defer_backups`."""
         self.deferred_spread: list[tuple[MemberId, ...]] | None = None
         """The complete targets that span hosts and zones, while others replace them; see `_place`."""
         self._me = me
@@ -210,19 +210,19 @@ class Coordinator:
             return
         previous = self._targets or [row.replicas + row.joining for row in self.table.rows]
         gone = set(chain.from_iterable(previous)).difference(one.id for one in candidates)
-        memory_max = math.inf
-        if gone <= {one.id for one in members}:  # No holder has died.
+        fill_max = math.inf
+        if self.may_defer_backups and gone <= {one.id for one in members}:  # No holder has died.
             if self.defers_backups():
-                memory_max = DEFERRAL_ENDS_BELOW
+                fill_max = DEFERRAL_ENDS_BELOW
             elif gone:
-                memory_max = DEFERRAL_BEGINS_ABOVE
+                fill_max = DEFERRAL_BEGINS_ABOVE
         self._candidates, self.deferred_spread = candidates, None
         if candidates:
-            self._place(previous, memory_max)
+            self._place(previous, fill_max)
         else:  # Everybody is leaving: data stays where it is.
             self._targets = [() for _ in self.table.rows]
 
-    def _place(self, previous: Sequence[Sequence[MemberId]], memory_max: float) -> None:
+    def _place(self, previous: Sequence[Sequence[MemberId]], fill_max: float) -> None:
         """Set the targets. If a spread would overfill a member, ignore hosts and zones, or omit backups.
 
         Workers start and stop one by one. Of two hosts, the first or last worker of one would get a replica
@@ -231,20 +231,20 @@ class Coordinator:
 
         Args:
             previous: the holders of each partition.
-            memory_max: the multiple of its memory limit above which a member gets no new backups.
+            fill_max: the multiple of its limit above which a member gets no new backups.
         """
         spread = self._targets = assign(previous, self._candidates, self._replica_count)
         most, held = _most_replicas(spread), _most_replicas(previous)
         if most <= held:
             return
-        overfills = most * self.measure_fill() > len(spread)
-        memory_per_replica = self.measure_memory() / len(spread)
-        if not overfills and most * memory_per_replica <= memory_max:
+        fill = self.measure_fill()
+        overfills = most * fill > len(spread)
+        if not overfills and most * fill <= fill_max * len(spread):
             return
         anywhere = [replace(one, host=None, zone=None) for one in self._candidates]
         even = assign(previous, anywhere, self._replica_count)
         even_most = _most_replicas(even)
-        if even_most > held and even_most * memory_per_replica > memory_max:
+        if even_most > held and even_most * fill > fill_max * len(spread):
             fewer = _without_new_backups(previous, even, replicas_max=held)
             if _most_replicas(fewer) < even_most:
                 self._targets, self.deferred_spread = fewer, spread

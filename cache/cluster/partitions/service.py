@@ -153,10 +153,9 @@ class PartitionService:
         self._scope = scope
         self._me = membership.local().id
         self._coordinator = Coordinator(
-            self._me,
-            partition_count=config.partition_count,
-            replica_count=config.replica_count,
+            self._me, partition_count=config.partition_count, replica_count=config.replica_count
         )
+        self._coordinator.may_defer_backups = config.defer_backups
         self.lost: dict[int, int] = {}
         """Partitions that lost all replicas, also on the other side of a split, with the table version."""
         self.just_lost: list[int] = []
@@ -211,17 +210,9 @@ class PartitionService:
         """Set the function that stops serving partitions and returns those that are ready to move."""
         self._releaser = releaser
 
-    def set_gauges(self, *, fill: Callable[[], float], memory_bytes: Callable[[], float]) -> None:
-        """Set `Coordinator.measure_fill` and `Coordinator.measure_memory`.
-
-        Backups are never deferred if a quorum or the writes to a store need them. Nor are they for the limit
-        of a map, because all other maps would lose their backups, too.
-        """
-        config, limit = self._config, self._config.limits.memory_bytes_max
-        has_quorum = config.write_quorum is not None or config.read_quorum > 1
-        self._coordinator.measure_fill = fill
-        if limit and not has_quorum and not any(one.write for one in config.stores.values()):
-            self._coordinator.measure_memory = lambda: memory_bytes() / limit
+    def set_fill_gauge(self, measure_fill: Callable[[], float]) -> None:
+        """Set `Coordinator.measure_fill`."""
+        self._coordinator.measure_fill = measure_fill
 
     def start(self) -> None:
         """Start following the coordinator, and coordinate whenever this member is elected."""

@@ -413,7 +413,7 @@ def test_a_rolling_deploy_keeps_a_full_cache(hosts: str) -> None:
 
         assert await last.map("m").size() > 0.9 * before
 
-    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, defer_backups=True)
 
 
 @pytest.mark.sim
@@ -432,31 +432,16 @@ def test_a_full_cache_gets_its_backups_if_no_successor_starts() -> None:
 
         assert {2} == {len(row.replicas) for row in _node(cluster, 4).partition_table().rows}
 
-    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, defer_backups=True)
 
 
-@pytest.mark.sim
-@pytest.mark.parametrize(
-    "config",
-    [
-        {"write_quorum": 2},
-        {"read_quorum": 2},
-        {"stores": {"other": StoreConfig(store=RecordingStore(), write="behind")}},
-        {"stores": {"other": StoreConfig(store=RecordingStore(), write="through")}},
-        {"maps": {"m": MapPolicy(max_entries=200)}, "limits": LimitsConfig()},
-    ],
-    ids=["write_quorum", "read_quorum", "write-behind", "write-through", "limit of a map"],
-)
-def test_these_settings_defer_no_backups(config: dict[str, Any]) -> None:
-    # Any: settings of the cluster.
-    async def scenario(cluster: TestCluster) -> None:
-        await _full_cache(cluster, "aaaa")
+@cluster_test("simulated", size=0, partition_count=64, limits=ROOM)
+async def test_a_full_cache_keeps_its_backups_by_default(cluster: TestCluster) -> None:
+    await _full_cache(cluster, "aaaa")
 
-        await cluster.remove_member(0)
+    await cluster.remove_member(0)
 
-        assert {2} == {len(row.replicas) for row in _node(cluster, 1).partition_table().rows}
-
-    run_cluster(scenario, size=0, partition_count=64, **{"limits": ROOM, **config})
+    assert {2} == {len(row.replicas) for row in _node(cluster, 1).partition_table().rows}
 
 
 async def _overloaded_lone_worker(cluster: TestCluster) -> MemberHandle:

@@ -16,12 +16,14 @@ from cache.cluster.config import (
     ConsistentConfig,
     GossipConfig,
     LimitsConfig,
+    StoreConfig,
     TlsConfig,
 )
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.file import PeersFile
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
+from cache.testing import RecordingStore
 
 PRESETS: list[Callable[..., ClusterConfig]] = [
     ClusterConfig.local,
@@ -426,3 +428,18 @@ def test_a_change_of_directory_moves_no_configured_path(
     copy = dataclasses.replace(settings)
 
     assert [str(tmp_path / name) for name in names] == [getattr(copy, name) for name in names]
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"write_quorum": 1},
+        {"read_quorum": 2},
+        {"stores": {"m": StoreConfig(store=RecordingStore())}},
+    ],
+    ids=lambda other: next(iter(other)),
+)
+def test_backups_cannot_be_deferred_if_another_setting_needs_them(other: dict[str, Any]) -> None:
+    # Any: settings of the cluster.
+    with pytest.raises(ConfigError, match=r"defer_backups.*need the backups"):
+        ClusterConfig.local(defer_backups=True, **other)

@@ -552,7 +552,8 @@ def full_workers(fill: float) -> tuple[Coordinator, list[Member]]:
     """Four workers have ten replicas each, of 20 partitions."""
     members = [Member(id=MemberId(f"m{number}#1"), address=Address("h:1")) for number in range(4)]
     coordinator = Coordinator(members[0].id, partition_count=20, replica_count=2)
-    coordinator.measure_fill = coordinator.measure_memory = lambda: fill
+    coordinator.may_defer_backups = True
+    coordinator.measure_fill = lambda: fill
     coordinator.advance(members)
     return coordinator, members
 
