@@ -316,7 +316,7 @@ class KeyOperations(OwnedReads[V]):
             KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the key holds another type, or the sum would overflow 64 bits.
             NoQuorumError: a late host's dump may have the latest sum. If `ttl` is at most
-                `tombstone_lifetime`, the counter restarts instead, unless the map writes to a store.
+                2 minutes, the counter restarts instead, unless the map writes to a store.
         """
         if not (isinstance(delta, int) and (initial is None or isinstance(initial, int))):
             self._flights.outdate(key)

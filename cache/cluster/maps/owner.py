@@ -88,6 +88,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.sliding_window import COUNT_HIT
 
 W = TypeVar("W", bound=Set | Modify | Execute)
 
@@ -95,6 +96,12 @@ Part = Get | Set | Modify | Execute | TimeToLive | GetEntry
 """One operation of a pipeline."""
 
 DONE: Final = Done()
+
+SHORT_COUNTER_SECONDS: Final = 120.0
+"""A counter that lives at most this long may restart while its dump is missing.
+
+Limits per minute thus keep working if that dump never arrives. A sliding one keeps two periods.
+"""
 
 
 @dataclass(slots=True)
@@ -481,7 +488,9 @@ class MapOwner:
                 # A new version of this entry would replace the one in the missing dump.
                 entry, reply = None, Value(None)
             elif _increments(message) or (entry is not None and _adds_counter(message)):
-                self._check_counter_is_known(message, held, stamper)
+                self._check_counter_is_known(message, held, stamper.expires_at(message.ttl))
+            elif entry is not None and _counts_hit(message):
+                self._check_counter_is_known(message, held, entry.expires_at)
         if outdates:
             self._leases.outdate((message.partition, message.map, message.key))
         if entry is None and self._needs_tombstone(message, stamper):
@@ -503,21 +512,19 @@ class MapOwner:
         return is_removal(message) and stamper.needs_tombstone_if_absent
 
     def _check_counter_is_known(
-        self, message: Set | Modify | Execute, held: Entry | None, stamper: Stamper
+        self, message: Set | Modify | Execute, held: Entry | None, expires_at: float
     ) -> None:
         """Raise `NoQuorumError` if a missing dump may have the sum of a request's counter.
 
-        A request with a short `ttl` is exempt, so that rate limits work if that dump never arrives.
+        A request is exempt if a new counter would expire soon, at the instant `expires_at`.
         A loaded row may lack that sum. A map that writes rows has no exemption, because they never expire.
         """
         is_outdated = self._replication.guarded.is_outdated(held)
         if message.map in self.stores.through and message.map in self.stores.reading:
             may_be_dumped = is_outdated  # The store has the sum, but only an absent key is loaded.
         else:
-            soon = stamper.now + self._config.tombstone_lifetime
-            is_exempt = (
-                message.map not in self.stores.writing and stamper.expires_at(message.ttl) <= soon
-            )
+            is_short = expires_at <= self._now() + SHORT_COUNTER_SECONDS
+            is_exempt = is_short and message.map not in self.stores.writing
             may_be_dumped = (is_outdated or held is None or is_loaded(held)) and not is_exempt
         if may_be_dumped:
             raise NoQuorumError(
@@ -695,6 +702,10 @@ def _increments(message: Set | Modify | Execute) -> bool:
     if isinstance(message, Modify):
         return message.name == Modification.INCREMENT
     return isinstance(message, Execute) and message.function in INCREMENTS
+
+
+def _counts_hit(message: Set | Modify | Execute) -> bool:
+    return isinstance(message, Execute) and message.function == COUNT_HIT
 
 
 def _may_return_value(request: Part) -> bool:

@@ -25,6 +25,7 @@ from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import IndeterminateError, NoQuorumError, RejectedError, UnavailableError
+from cache.integrations.rate import Limiter
 from cache.testing import MemberHandle, RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import add_hosts, node_of
 
@@ -43,7 +44,7 @@ def _run(scenario: Callable[[TestCluster], Awaitable[None]], folder: Path, **con
         await cluster.restart(0)
         await scenario(cluster)
 
-    run_cluster(stop_and_run, size=0, partition_count=6, tombstone_lifetime=120.0, **config)
+    run_cluster(stop_and_run, size=0, partition_count=6, **{"tombstone_lifetime": 120.0, **config})
 
 
 async def _check_rejected(cluster: TestCluster, delta: float = 1) -> None:
@@ -223,6 +224,20 @@ def test_a_script_makes_no_entry_outdated(tmp_path: Path, *, has_restarted: bool
         assert (True, 6) == (await shop.touch(0, 3600), await shop.incr(0))
 
     _run(scenario, tmp_path)
+
+
+def test_only_limits_of_up_to_two_minutes_restart(tmp_path: Path) -> None:
+    """The README's `ttl="5m"` is too long for that, however long the dump stays valid."""
+
+    async def count(node: Node) -> None:
+        shop = node.map("shop")
+        assert await Limiter(shop, "5/2m").hit("ada")
+        with pytest.raises(NoQuorumError, match="dump of a host that has not started"):
+            await Limiter(shop, "5/h").hit("ada")
+        with pytest.raises(NoQuorumError, match="dump of a host that has not started"):
+            await shop.incr(0, ttl="5m")
+
+    _run(lambda cluster: cluster.member(0).run(count), tmp_path, tombstone_lifetime=600.0)
 
 
 def test_add_restarts_no_counter(tmp_path: Path) -> None:
