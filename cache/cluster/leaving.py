@@ -349,8 +349,8 @@ class Leaving:
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._replication.budget.remove_share_floor()
         logger.warning(
-            "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. To"
-            " keep the entries, start the successor first, or set defer_backups and start it within a minute."
+            "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. If the"
+            " successor cannot start first, set defer_backups and start it within a minute."
             " In a full stop, stop all members together, and give data=false to scripts that stay",
             *(len(staying), needed),
         )

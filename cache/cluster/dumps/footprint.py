@@ -64,6 +64,13 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         is_uneven = held.total() < (1 - RELIEF_MIN) * most * len(held)
         return is_uneven and most > self.replicas_max and most * self.fill(config) > len(table.rows)
 
+    def with_all_backups(self, config: ClusterConfig) -> Footprint:
+        """Return the footprint with the members that the deferred backups need, if there may be any."""
+        if not (config.defer_backups and self.replicas_max):
+            return self
+        needed = math.ceil(config.replica_count * config.partition_count / self.replicas_max)
+        return msgspec.structs.replace(self, member_count=max(self.member_count, needed))
+
     def inherit(self, loaded: Footprint, config: ClusterConfig) -> Footprint:
         """Return the footprint for the dump of a cluster that has loaded dumps with the footprint `loaded`.
 

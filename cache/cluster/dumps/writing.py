@@ -81,8 +81,9 @@ class DumpWriter:
 
     def footprint(self) -> Footprint:
         """Estimate the size of the cluster's entries."""
-        replication = self._replication
-        return footprint_of(replication.member, replication.partitions.table, replication.replicas)
+        replication, table = self._replication, self._replication.partitions.table
+        held = footprint_of(replication.member, table, replication.replicas)
+        return held.with_all_backups(self._config)
 
     def measure(self) -> Footprint:
         """Return `footprint`, and keep the result for this member's dump."""

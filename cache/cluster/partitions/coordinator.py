@@ -212,6 +212,7 @@ class Coordinator:
         gone = set(chain.from_iterable(previous)).difference(one.id for one in candidates)
         fill_max = math.inf
         if self.may_defer_backups and gone <= {one.id for one in members}:  # No holder has died.
+            self._computed_for = None  # A row can lose its spare replica although its target stays.
             if self.defers_backups():
                 fill_max = DEFERRAL_ENDS_BELOW
             elif gone:
@@ -345,7 +346,9 @@ class Coordinator:
             owner, serving = replicas[0], row.owner
             if owner in (target[0], released) or owner != serving:
                 spare = [member for member in replicas if member not in target]
-                replicas = [*target, *spare[: max(0, self._replica_count - len(self._candidates))]]
+                if len(target) < len(self._candidates):  # A leaving member would wait for a backup.
+                    spare.clear()
+                replicas = [*target, *spare[: self._replica_count - len(target)]]
             else:
                 releasing = owner
         if not replicas:

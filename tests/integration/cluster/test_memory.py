@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -398,14 +399,14 @@ async def _full_cache(cluster: TestCluster, hosts: str) -> int:
 @pytest.mark.sim
 @pytest.mark.parametrize("hosts", ["aaaa", "aabb", "aabbcc", "abc", "aaaabbbb", "aaabbbccc"])
 def test_a_rolling_deploy_keeps_a_full_cache(hosts: str) -> None:
-    """Each step stops a host, or one worker of a single host, and starts its successors 10 s later."""
+    """Each step stops a host, or one worker of a single host, and starts its successors 25 s later."""
 
     async def scenario(cluster: TestCluster) -> None:
         before = await _full_cache(cluster, hosts)
         size = 1 if len(set(hosts)) == 1 else hosts.count("a")
         for first in range(0, len(hosts), size):
             await asyncio.gather(*map(cluster.remove_member, range(first, first + size)))
-            await cluster.sleep(10.0)
+            await cluster.sleep(25.0)
             for _ in range(size):
                 last = await cluster.add_member(host=hosts[first])
                 await cluster.sleep(1.0)
@@ -433,6 +434,46 @@ def test_a_full_cache_gets_its_backups_if_no_successor_starts() -> None:
         assert {2} == {len(row.replicas) for row in _node(cluster, 4).partition_table().rows}
 
     run_cluster(scenario, size=0, partition_count=64, limits=ROOM, defer_backups=True)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("hosts", ["aabb", "aab", "aabbcc"])
+def test_a_member_leaves_without_waiting_for_deferred_backups(hosts: str) -> None:
+    """That also holds if fewer than `replica_count` members stay."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await _full_cache(cluster, hosts)
+
+        receipts = await asyncio.gather(*map(cluster.remove_member, range(2)))
+
+        assert [True, True] == [receipt["complete"] for receipt in receipts]
+
+    config: dict[str, Any] = {"replica_count": 3, "defer_backups": True}  # Any: settings
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **config)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize("early_count", [1, 2])
+def test_a_dump_without_backups_waits_for_all_former_members(
+    early_count: int, tmp_path: Path
+) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await _full_cache(cluster, "aaaa")
+        await asyncio.gather(*map(cluster.remove_member, range(early_count)))
+        before = await cluster.member(3).map("m").size()
+        await asyncio.gather(*map(cluster.remove_member, range(early_count, 4)))
+
+        starts = []
+        for index in range(4):
+            starts.append(asyncio.ensure_future(cluster.restart(index)))
+            await cluster.sleep(0.7)
+        await asyncio.gather(*starts)
+        await cluster.wait_for_convergence()
+
+        assert await cluster.member(0).map("m").size() > 0.9 * before
+
+    config: dict[str, Any] = {"dump_dir": str(tmp_path), "defer_backups": True}  # Any: settings
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **config)
 
 
 @cluster_test("simulated", size=0, partition_count=64, limits=ROOM)
