@@ -350,7 +350,7 @@ class Leaving:
         self._replication.budget.remove_share_floor()
         logger.warning(
             "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. If the"
-            " successor cannot start first, set defer_backups and start it within a minute."
+            " successor cannot start first, it has a minute with defer_backups=true."
             " In a full stop, stop all members together, and give data=false to scripts that stay",
             *(len(staying), needed),
         )

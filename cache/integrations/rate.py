@@ -34,7 +34,11 @@ class Limiter:
         self._cache = cache.namespace(f"rate:{name!r}:{self._limit}/{self._window}")
 
     async def hit(self, key: Key, *, cost: int = 1) -> Verdict:
-        """Count a hit if the limit allows it. A `cost` of 0 only reads."""
+        """Count a hit if the limit allows it. A `cost` of 0 only reads.
+
+        Raises:
+            NoQuorumError: the period exceeds 2 minutes, and a late host's dump may have the key's hits.
+        """
         return await count_hit(self._cache, _short(key), self._limit, self._window, cost)
 
     async def reset(self, key: Key) -> None:

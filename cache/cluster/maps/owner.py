@@ -529,7 +529,7 @@ class MapOwner:
         if may_be_dumped:
             raise NoQuorumError(
                 f"a counter of map {message.map!r} may be in the dump of a host that has not started; start"
-                " all hosts, or set the key to discard its sum. That dump becomes invalid in"
+                " all hosts, or set the key (reset it in a Limiter) to discard its sum. That dump expires in"
                 f" {self._replication.missing_dump_seconds():.0f} s at the latest"
             )
 

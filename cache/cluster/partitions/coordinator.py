@@ -46,7 +46,7 @@ A full cache grows a little while old and new workers overlap, and no further wo
 """
 
 DEFERRAL_ENDS_BELOW: Final = 0.75
-"""A successor that leaves the members fuller than this ends no deferral, unless it is the last one.
+"""A deferral ends if the backups would fill no member beyond this fraction, or all successors have joined.
 
 Partitions differ in size, so a nearly full member evicts.
 """
