@@ -400,6 +400,7 @@ class Node:
             self.config, self._environment, transport, self._id, self._metrics, self._scope
         )
         self._rpc.guard = self._guard
+        self._rpc.set_starting(is_starting=True)
         self._transport = transport
         bound = await transport.listen(self._on_packet, self._rpc.accept)
         self._address = reachable(bound, self.config.advertise)
@@ -516,6 +517,7 @@ class Node:
                 drain=self._drain_remotely,
             )
         )
+        self._rpc.set_starting(is_starting=False)
         services.membership.subscribe(self._on_members)
         if services.gate is not None:
             services.gate.on_waiting = self._on_members

@@ -89,8 +89,19 @@ class ConnectionContext:
         self.late_writes = metrics.counter("rpc.late_writes")
         self.doubt_ends_at = -math.inf
         """The instant until which this member may have been replaced without knowing it."""
+        self.is_starting = False
+        """Whether the endpoint listens, but has yet to get its handlers."""
         self._warned_at: float | None = None
         self._rejections: dict[tuple[str, str], None] = {}
+
+    def unserved(self, request: object, *, is_client: bool) -> CacheError:
+        """Return the error for a request without a handler.
+
+        A client retries during the start, because its table may name an earlier process with this address.
+        """
+        if self.is_starting and is_client:
+            return UnavailableError("the member is still starting")
+        return RemoteProtocolError(f"{type(request).__name__} is not served here")
 
     def warn_once(self, host: str, reason: str, event: str, *arguments: object) -> None:
         """Log a failed handshake. Warn only once per host and reason, because peers keep retrying."""

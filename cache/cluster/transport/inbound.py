@@ -31,7 +31,6 @@ from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_one_way, decode_request, encode_message
 from cache.cluster.wire.messages import (
-    CODE_BAD_REQUEST,
     CODE_CLOSED,
     CODE_INDETERMINATE,
     CODE_INTERNAL,
@@ -176,8 +175,8 @@ class InboundConnection(Connection):
         self.context.requests.value += 1
         handler = self._handlers.get(type(request))
         if handler is None:
-            text = f"{type(request).__name__} is not served here"
-            self._fail(request_id, Failure(CODE_BAD_REQUEST, text))
+            unserved = self.context.unserved(request, is_client=self._peer.member is None)
+            self._fail(request_id, exception_to_failure(unserved))
             return
         waiting, limit = self._waiting_count, self.context.limits.in_flight_max
         if waiting >= limit and not fits_reserve(request, waiting, limit):

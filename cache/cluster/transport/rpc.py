@@ -35,7 +35,6 @@ from cache.errors import (
     CacheError,
     ClosedError,
     IndeterminateError,
-    RemoteProtocolError,
     UnavailableError,
 )
 from cache.metrics import Metrics
@@ -159,6 +158,10 @@ class RpcEndpoint:
         assert message_type not in self._one_way_handlers, f"{name} has a handler already"
         self._one_way_handlers[message_type] = handler
 
+    def set_starting(self, *, is_starting: bool) -> None:
+        """Set `ConnectionContext.is_starting`."""
+        self._context.is_starting = is_starting
+
     def doubt_for(self, seconds: float) -> None:
         """Reject writes that may be late for the next `seconds`, see `InboundConnection._rejects_late`."""
         self._context.doubt_ends_at = self._clock.monotonic() + seconds
@@ -167,7 +170,7 @@ class RpcEndpoint:
         request = decode_request(message.request)
         handler = self._handlers.get(type(request))
         if handler is None or isinstance(request, Traced):
-            raise RemoteProtocolError(f"a traced {type(request).__name__} is not served here")
+            raise self._context.unserved(request, is_client=peer.member is None)
         if self.serve_traced is None:
             return handler(request, peer)
         return self.serve_traced(message.parent, handler, request, peer)

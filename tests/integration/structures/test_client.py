@@ -207,6 +207,27 @@ async def test_a_cluster_that_began_anew_is_followed(cluster: TestCluster) -> No
     assert "w" == await cluster.member(0).map("m").get("k")
 
 
+@cluster_test("simulated", size=1)
+async def test_a_call_waits_for_a_starting_member_at_a_known_address(cluster: TestCluster) -> None:
+    """A worker listens while it starts the member of its host, before it handles any request."""
+    users, may_start = (await cluster.client()).map("users"), asyncio.Event()
+    await users.set("ada", 1)
+    await cluster.kill(0)
+
+    async def open_slowly(_: object) -> None:
+        while not may_start.is_set():
+            await cluster.sleep(0.1)
+
+    with patch("cache.cluster.node.Node._open_host_member", open_slowly):
+        starting = asyncio.ensure_future(cluster.restart(0))
+        counting = asyncio.ensure_future(users.incr("n"))
+        await cluster.sleep(1.0)
+        may_start.set()
+        await starting
+
+    assert 1 == await counting
+
+
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_client_finds_a_large_cluster_at_new_addresses(cluster: TestCluster) -> None:
     """The old table and the discovery each have more dead addresses than a client queries at once."""
