@@ -233,7 +233,7 @@ def test_only_limits_of_up_to_two_minutes_restart(tmp_path: Path) -> None:
         shop = node.map("shop")
         assert await Limiter(shop, "5/2m").hit("ada")
         with pytest.raises(NoQuorumError, match="dump of a host that has not started"):
-            await Limiter(shop, "5/h").hit("ada")
+            await Limiter(shop, "5/121s").hit("ada")
         with pytest.raises(NoQuorumError, match="dump of a host that has not started"):
             await shop.incr(0, ttl="5m")
 

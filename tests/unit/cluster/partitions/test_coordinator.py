@@ -592,3 +592,20 @@ def test_the_first_of_two_successors_gets_no_more_replicas_than_the_others(fill:
 
     assert most == most_replicas(coordinator)
     assert coordinator.defers_backups()
+
+
+def test_a_successor_frees_the_leaving_members_from_rows_that_stay_short() -> None:
+    """They would wait for a third replica of those rows, which the successor has no room for."""
+    members = [Member(id=MemberId(f"m{number}#1"), address=Address("h:1")) for number in range(7)]
+    coordinator = Coordinator(members[0].id, partition_count=60, replica_count=3)
+    coordinator.may_defer_backups, coordinator.measure_fill = True, lambda: 2.0
+    coordinator.advance(members[:6])
+    live = [*members[:2], *(replace(one, leaving=True) for one in members[2:6])]
+    for _ in range(3):
+        coordinator.advance(live)
+
+    coordinator.advance([*live, members[6]])
+
+    staying = (members[0].id, members[1].id)
+    settled = [row for row in coordinator.table.rows if row.owner in staying and not row.joining]
+    assert set(staying) == {member for row in settled for member in row.replicas}
