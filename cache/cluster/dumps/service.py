@@ -282,8 +282,15 @@ class Dumps:
 
     def _lacks_members(self) -> bool:
         """Return whether the found dumps need more members than the starting cluster has."""
+        return not self._needs_no_room() and self._is_short_of_members()
+
+    def _needs_no_room(self) -> bool:
+        """Return whether this member joins a serving cluster that has a replica of every partition.
+
+        A late host with the only replicas waits for its other workers instead, like one that is in time.
+        """
         is_join = self._start is not None and self._start.is_ordinary_join
-        return not is_join and self._is_short_of_members()
+        return is_join and not self._replication.guarded.partitions
 
     def _is_short_of_members(self) -> bool:
         """Return whether the cluster or one of its hosts has too few members for the found dumps."""
@@ -412,7 +419,7 @@ class Dumps:
         if self._lacks_members():
             # The first member's timeout applies, or that member would serve before the dumps are loaded.
             is_late = is_late or any(one.is_late for one in responses.values())
-        if start.is_ordinary_join or self._has_capacity():
+        if self._needs_no_room() or self._has_capacity():
             await self._send_found()
         elif is_late and not self._is_stuck():
             if self._lacks_members():

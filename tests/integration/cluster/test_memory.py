@@ -476,6 +476,31 @@ def test_a_dump_without_backups_waits_for_all_former_members(
     run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **config)
 
 
+@pytest.mark.sim
+def test_a_late_host_loads_its_dumps_when_its_workers_have_joined(tmp_path: Path) -> None:
+    """Its first worker gets a replica of every partition, which is more than its limit."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for host in "aaaabbbb":
+            await cluster.add_member(host=host, dump_dir=str(tmp_path / host))
+        await cluster.wait_for_convergence()
+        peers = tuple(member.address for member in cluster.members)
+        await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
+        for workers in range(4), range(4, 8):
+            await asyncio.gather(*map(cluster.remove_member, workers))
+
+        async def start(index: int) -> None:
+            await cluster.sleep(20.0 * (index // 4) + 0.1 * index)
+            await cluster.restart(index, peers=peers)
+
+        await asyncio.gather(*map(start, range(8)))
+        await cluster.wait_for_convergence()
+
+        assert 300 == await cluster.member(0).map("m").size()
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+
+
 @cluster_test("simulated", size=0, partition_count=64, limits=ROOM)
 async def test_a_full_cache_keeps_its_backups_by_default(cluster: TestCluster) -> None:
     await _full_cache(cluster, "aaaa")
