@@ -388,6 +388,46 @@ def test_a_leaving_owner_waits_for_no_backup_that_has_left(tmp_path: Path) -> No
     run_cluster(scenario, size=0, partition_count=1, write_quorum=1, member_quorum=2)
 
 
+@pytest.mark.parametrize("moved_min", [1, 4, 8])
+def test_a_successor_waits_for_the_partitions_that_have_moved_to_a_dump(
+    moved_min: int, tmp_path: Path
+) -> None:
+    """Both hosts reload. The first hands some partitions to the second, and the others to its successor."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for host in "abb":
+            await cluster.add_member(host=host, dump_dir=str(tmp_path / host))
+        await cluster.wait_for_convergence()
+        first, peers = node_of(cluster, 0), tuple(one.address for one in cluster.members)
+        await cluster.member(0).map("shop").set_many(COUNTERS)
+        await cluster.member(0).map("large").set_many(dict.fromkeys(range(200), bytes(10_000)))
+        for source, target in (0, 1), (0, 2), (1, 2), (2, 1):
+            cluster.link(source, target, bandwidth=600_000)
+
+        async def has_moved_some() -> bool:
+            return len(first.partition_table().held_by(first.id)) <= 16 - moved_min
+
+        async def restart_second_host() -> None:
+            await cluster.sleep(3.0)
+            await cluster.restart(1)
+
+        # A starting sibling makes a leaving member wait for it.
+        with patch.object(first._finder, "hold_starts", return_value=False):
+            leaving = asyncio.ensure_future(cluster.remove_member(0))
+            await cluster.eventually(has_moved_some, within=10.0)
+            await asyncio.gather(*map(cluster.remove_member, (1, 2)))
+            restarting = asyncio.ensure_future(restart_second_host())
+            successor = await cluster.add_member(
+                host="a", dump_dir=str(tmp_path / "a"), peers=peers
+            )
+            await leaving
+
+        assert {2} == {await successor.map("shop").incr(key) for key in COUNTERS}
+        await restarting
+
+    run_cluster(scenario, size=0, partition_count=16, migration_parallelism=1)
+
+
 def test_a_leaving_member_does_not_serve_a_partition_that_went_to_a_dump(tmp_path: Path) -> None:
     """The coordinator has promoted its incomplete replica, in which a counter would restart."""
 
