@@ -285,12 +285,15 @@ class Dumps:
         return not self._needs_no_room() and self._is_short_of_members()
 
     def _needs_no_room(self) -> bool:
-        """Return whether this member joins a serving cluster that has a replica of every partition.
+        """Return whether this member joins a serving cluster, and sends its dumps without waiting for room.
 
-        A late host with the only replicas waits for its other workers instead, like one that is in time.
+        A late host waits for its other workers, like one that is in time. That wait must not let its dumps
+        expire, or extend a hold. Nor may a close give the start up, because this member has new writes.
         """
-        is_join = self._start is not None and self._start.is_ordinary_join
-        return is_join and not self._replication.guarded.partitions
+        if self._start is None or not self._start.is_ordinary_join:
+            return False
+        is_awaited = self._late_dumps_seconds() > self._config.join_timeout
+        return not is_awaited or self._hold.is_active or self.is_closing
 
     def _is_short_of_members(self) -> bool:
         """Return whether the cluster or one of its hosts has too few members for the found dumps."""

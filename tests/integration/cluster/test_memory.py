@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from cache.cluster import ClusterClient, GossipConfig, StoreConfig
 from cache.cluster.config import LimitsConfig
 from cache.cluster.config.maps import MapPolicy
+from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Outcomes, SetMany
+from cache.cluster.membership.members import MemberState
 from cache.cluster.node import Node
 from cache.cluster.partitions.service import SPREAD_DELAY
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
@@ -476,27 +480,88 @@ def test_a_dump_without_backups_waits_for_all_former_members(
     run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **config)
 
 
+async def _stop_hosts_in_turn(cluster: TestCluster, folder: Path) -> list[Address]:
+    """Store more than one member can hold, stop two hosts of four workers, and return their addresses."""
+    for host in "aaaabbbb":
+        await cluster.add_member(host=host, dump_dir=str(folder / host))
+    await cluster.wait_for_convergence()
+    peers = [member.address for member in cluster.members]
+    await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
+    for workers in range(4), range(4, 8):
+        await asyncio.gather(*map(cluster.remove_member, workers))
+    return peers
+
+
+async def _start_workers(cluster: TestCluster, indexes: range, peers: list[Address]) -> None:
+    async def start(index: int) -> None:
+        await cluster.sleep(0.1 * index)
+        await cluster.restart(index, peers=peers)
+
+    await asyncio.gather(*map(start, indexes))
+
+
 @pytest.mark.sim
-def test_a_late_host_loads_its_dumps_when_its_workers_have_joined(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_late_host_loads_its_dumps_when_its_workers_have_joined(
+    tmp_path: Path, *, is_replaced: bool
+) -> None:
     """Its first worker gets a replica of every partition, which is more than its limit."""
 
     async def scenario(cluster: TestCluster) -> None:
-        for host in "aaaabbbb":
-            await cluster.add_member(host=host, dump_dir=str(tmp_path / host))
-        await cluster.wait_for_convergence()
-        peers = tuple(member.address for member in cluster.members)
-        await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
-        for workers in range(4), range(4, 8):
-            await asyncio.gather(*map(cluster.remove_member, workers))
+        peers = await _stop_hosts_in_turn(cluster, tmp_path)
+        if is_replaced:
+            shutil.rmtree(tmp_path / "a")
+        await _start_workers(cluster, range(4), peers)
 
-        async def start(index: int) -> None:
-            await cluster.sleep(20.0 * (index // 4) + 0.1 * index)
-            await cluster.restart(index, peers=peers)
-
-        await asyncio.gather(*map(start, range(8)))
+        await _start_workers(cluster, range(4, 8), peers)
         await cluster.wait_for_convergence()
 
         assert 300 == await cluster.member(0).map("m").size()
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+
+
+@pytest.mark.sim
+def test_a_late_host_does_not_wait_until_its_dumps_expire(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await _stop_hosts_in_turn(cluster, tmp_path)
+        await _start_workers(cluster, range(4), peers)
+        await cluster.sleep(17.0)
+
+        await cluster.restart(4)
+
+        assert await cluster.member(0).map("m").size()
+
+    timeouts: dict[str, Any] = {"join_timeout": 15.0, "tombstone_lifetime": 30.0}  # Any: settings
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **timeouts)
+
+
+@pytest.mark.sim
+def test_a_late_worker_that_is_closed_during_its_wait_leaves_gracefully(tmp_path: Path) -> None:
+    """It already has replicas of the new writes."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await _stop_hosts_in_turn(cluster, tmp_path)
+        await _start_workers(cluster, range(4), peers)
+        start, tasks = Node.start, []
+
+        async def recorded(node: Node) -> None:
+            tasks.append(asyncio.current_task())
+            await start(node)
+
+        with patch.object(Node, "start", recorded):
+            starting = asyncio.ensure_future(cluster.restart(4))
+            await cluster.sleep(2.0)
+        late = _node(cluster, 0).members()[-1].id
+        await cluster.member(0).map("new").set_many(dict.fromkeys(range(20), 1))
+
+        assert tasks[0] is not None
+        assert tasks[0].cancel(), "a cancelled start acts like a close"
+        await asyncio.gather(starting, cluster.sleep(10.0), return_exceptions=True)
+
+        known = _node(cluster, 0)._services.membership.member(late)
+        assert known is not None
+        assert known.state is MemberState.LEFT
 
     run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
 
