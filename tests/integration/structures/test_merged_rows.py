@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 
 from cache.cluster import MapPolicy, Node, StoreConfig
+from cache.errors import IndeterminateError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import add_hosts
 
@@ -28,11 +31,12 @@ async def _load(node: Node) -> None:
     await node.map("users").get_many(KEYS)
 
 
-async def _load_invalidate_and_load(node: Node) -> None:
+async def _load_invalidate_and_load(node: Node, *, lacks_dump: bool = False) -> None:
     users = node.map("users")
     for key in KEYS:
         await users.get_or_set(key, int, tags=["all"])
-    await users.invalidate_tags("all")
+    with pytest.raises(IndeterminateError, match="dump") if lacks_dump else nullcontext():
+        await users.invalidate_tags("all")
     await _load(node)
 
 
@@ -82,7 +86,7 @@ def test_a_row_loaded_after_an_invalidation_hides_no_write_of_a_late_host(tmp_pa
         await cluster.member(0).map("users").set_many(dict.fromkeys(KEYS, 100))
         await _stop_two_hosts(cluster)
         rows.is_down = False
-        await (await cluster.restart(0)).run(_load_invalidate_and_load)
+        await (await cluster.restart(0)).run(partial(_load_invalidate_and_load, lacks_dump=True))
         users = (await cluster.restart(1)).map("users")
         await cluster.sleep(2.0)  # Until then, the early host rejects increments of loaded rows.
 
