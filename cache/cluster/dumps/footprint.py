@@ -65,7 +65,7 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         return is_uneven and most > self.replicas_max and most * self.fill(config) > len(table.rows)
 
     def with_all_backups(self, config: ClusterConfig) -> Footprint:
-        """Return the footprint with the members that the deferred backups need, if there may be any."""
+        """Return the footprint with a `member_count` that also has room for the deferred backups."""
         if not (config.defer_backups and self.replicas_max):
             return self
         needed = math.ceil(config.replica_count * config.partition_count / self.replicas_max)

@@ -288,7 +288,7 @@ class Dumps:
         """Return whether this member joins a serving cluster, and sends its dumps without waiting for room.
 
         A late host waits for its other workers, like one that is in time. That wait must not let its dumps
-        expire, or extend a hold. Nor may a close give the start up, because this member has new writes.
+        expire, or extend a hold. A close ends the wait, because this member must hand over its new writes.
         """
         if self._start is None or not self._start.is_ordinary_join:
             return False

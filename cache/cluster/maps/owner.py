@@ -516,8 +516,9 @@ class MapOwner:
     ) -> None:
         """Raise `NoQuorumError` if a missing dump may have the sum of a request's counter.
 
-        A request is exempt if a new counter would expire soon, at the instant `expires_at`.
-        A loaded row may lack that sum. A map that writes rows has no exemption, because they never expire.
+        A new counter would expire at `expires_at`. The request is exempt if that is soon.
+        A loaded row may lack the dumped sum.
+        A map that writes rows has no exemption, because they never expire.
         """
         is_outdated = self._replication.guarded.is_outdated(held)
         if message.map in self.stores.through and message.map in self.stores.reading:

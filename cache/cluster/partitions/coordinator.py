@@ -8,7 +8,7 @@ Every member has a `Coordinator`, but only the member chosen by `elect` publishe
 * When an owner dies, the first complete backup is promoted immediately.
 * While fewer than `replica_count` members stay, leaving members keep their replicas until they are gone.
 * Replicas span hosts and zones. That is deferred while it would take a member over its limit.
-  With `ClusterConfig.defer_backups`, so are the backups of a member that has left, but not died.
+* With `ClusterConfig.defer_backups`, new backups are also deferred after a leave. A death defers none.
 * Tables form a tree. A member adopts only a descendant of its own table. A split forks the tree, and `absorb`
   joins the branches: the one that more members use is kept, and the other becomes an ancestor. The members
   of that other branch then offer their data to the owners.
@@ -42,7 +42,7 @@ RELIEF_MIN: Final = 0.1
 DEFERRAL_BEGINS_ABOVE: Final = 1.05
 """Backups are deferred if they would fill a member beyond this multiple of its limit.
 
-A full cache grows a little while old and new workers overlap, and no further worker follows then.
+It is above 1, because a full cache grows a little during a reload, and no successor follows a reload.
 """
 
 DEFERRAL_ENDS_BELOW: Final = 0.75
@@ -346,7 +346,8 @@ class Coordinator:
             owner, serving = replicas[0], row.owner
             if owner in (target[0], released) or owner != serving:
                 spare = [member for member in replicas if member not in target]
-                if len(target) < len(self._candidates):  # A leaving member would wait for a backup.
+                # A leaving member that stays in this row would wait for its deferred backup.
+                if len(target) < len(self._candidates):
                     spare.clear()
                 replicas = [*target, *spare[: self._replica_count - len(target)]]
             else:

@@ -91,7 +91,7 @@ class Loading:
                 raise UnavailableError("only the key's owner may load it from the store")
             return response
         is_write = isinstance(message, Modify | Execute) and not _is_plain_read(message)
-        # `WriteThrough` loads a key once it has locked it. Invalidations load before, to share a query.
+        # `WriteThrough` loads a key once it has locked it. Invalidations load here, to share a query.
         if (
             is_write
             and message.map in self._stores.through
