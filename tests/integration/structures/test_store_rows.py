@@ -89,17 +89,23 @@ def test_invalidating_a_blocking_cached_call_deletes_no_row() -> None:
         assert "new" == find()
 
 
+def _slow_row() -> SlowResponses:
+    store = SlowResponses(0.2)
+    store.rows["ada"] = "old"
+    return store
+
+
+async def _compute() -> str:
+    return "computed"
+
+
 @pytest.mark.parametrize("write", [None, "through", "behind"])
 def test_concurrent_invalidations_share_one_query(write: Any) -> None:
     """With a query for each of them, the last ones would time out."""
-    store = SlowResponses(0.2)
-    store.rows["ada"] = "old"
-
-    async def compute() -> str:
-        return "computed"
+    store = _slow_row()
 
     async def call(node: Any) -> None:
-        find = node.map("users").cached(key="ada")(compute)
+        find = node.map("users").cached(key="ada")(_compute)
 
         await asyncio.gather(*(find.invalidate() for _ in range(40)))
 
@@ -115,8 +121,7 @@ def test_concurrent_invalidations_share_one_query(write: Any) -> None:
 
 
 def test_concurrent_deletes_share_one_query_if_they_keep_the_row() -> None:
-    store = SlowResponses(0.2)
-    store.rows["ada"] = "old"
+    store = _slow_row()
 
     async def scenario(cluster: TestCluster) -> None:
         users = cluster.member(0).map("users")
@@ -131,15 +136,11 @@ def test_concurrent_deletes_share_one_query_if_they_keep_the_row() -> None:
 @pytest.mark.parametrize("write", ["through", "behind"])
 def test_a_delete_finds_its_row_after_a_concurrent_invalidation(write: Any) -> None:
     """The invalidation removes the value that their shared query has loaded."""
-    store = SlowResponses(0.2)
-    store.rows["ada"] = "old"
-
-    async def compute() -> str:
-        return "computed"
+    store = _slow_row()
 
     async def call(node: Any) -> None:
         users = node.map("users")
-        find = users.cached(key="ada")(compute)
+        find = users.cached(key="ada")(_compute)
 
         _, was_present = await asyncio.gather(find.invalidate(), users.delete("ada"))
 
