@@ -12,7 +12,8 @@ that waits for a held delete.
 
 A hold outlasts the call's timeout, because the row would otherwise overwrite the other side's later writes.
 It ends `MERGE_SECONDS` after the backup's return, or at a stop in that time. The other side may have
-acknowledged the same write.
+acknowledged the same write. A slow backup may stay a member, and so never return. That time then counts from
+the start of the hold.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class HeldRow:
     replaced: Entry | None
     """The confirmed queue entry that the write has replaced, until the store has it."""
     backups: Sequence[MemberId]
+    started_at: float
     until: float
     has_merged: bool = False
 
@@ -69,7 +71,7 @@ class HeldRows:
         for write in writes:
             for key, entry, before in _unstored(write):
                 replaced = confirmed.setdefault(key, before)
-                self._holds[key] = HeldRow(ownership, entry.version, replaced, backups, until)
+                self._holds[key] = HeldRow(ownership, entry.version, replaced, backups, now, until)
         # This includes the repetition for a retry, which would otherwise acknowledge a held write.
         for write in writes:
             if write.error is None and any(change[:2] in confirmed for change in write.changes):
@@ -80,6 +82,10 @@ class HeldRows:
         for hold in self._holds.values():
             if not returned.isdisjoint(hold.backups):
                 hold.until, hold.has_merged = min(hold.until, self._now() + MERGE_SECONDS), True
+            elif not hold.has_merged:
+                has_stayed = all(backup in new.addresses for backup in hold.backups)
+                seconds = min(self._lifetime, MERGE_SECONDS) if has_stayed else self._lifetime
+                hold.until = hold.started_at + seconds
 
     def find(self, ownership: Ownership, name: str, key: bytes) -> HeldRow | None:
         """Return the hold of a key in the queue or the intents `name`. Discard one that has ended."""

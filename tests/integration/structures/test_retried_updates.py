@@ -358,6 +358,33 @@ def test_a_hold_delays_no_acknowledged_write_and_ends_when_the_backup_returns(
     run_cluster(scenario, **rows.settings(write))
 
 
+@pytest.mark.parametrize("is_back", [True, False])
+def test_a_hold_ends_if_its_slow_backup_stays_a_member(write: Mode, is_back: bool) -> None:
+    """The backup is dropped from the partition before any probe misses it. No retry arrives."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, caller = _roles(cluster)
+        users = cluster.member(caller).map("users")
+        await users.set("ada", 1)
+        await cluster.sleep(1.0)
+        await cluster.pause(backup)
+        setting = asyncio.ensure_future(users.set("ada", 2))
+        await cluster.sleep(0.1)
+        await cluster.kill(caller)
+        await asyncio.gather(setting, return_exceptions=True)
+        await cluster.sleep(sending.CONFIRM_TIMEOUT + 1.0)
+        assert (write == "behind") == (await cluster.member(owner).inspect("stats"))["stores.held"]
+
+        if is_back:
+            await cluster.resume(backup)
+        await cluster.sleep(MERGE_SECONDS + 20.0)
+
+        assert (2 if is_back else 1) == rows.rows["ada"]
+
+    run_cluster(scenario, **rows.settings(write), gossip=SLOW_PROBES)
+
+
 @pytest.mark.parametrize("call", ["clear", "set_many"])
 @pytest.mark.parametrize("seconds", [1.0, 2.8])
 def test_an_acknowledged_retry_is_never_held(write: Mode, call: str, seconds: float) -> None:
