@@ -421,15 +421,15 @@ class DumpFolder:
             span = span._replace(is_needed=was_needed or not self._is_age_exact(header))
         return Stop(age, header.remembered, header.runs, span)
 
-    def is_outlived(self, dump: Dump, history: DeleteHistory) -> bool:
-        """Return whether a key of the dump may have lost its tombstone when an offer sent now arrives.
+    def is_outlived(self, dump: Dump, history: DeleteHistory, delay: float = 0.0) -> bool:
+        """Return whether a key of the dump may lack its tombstone if it is offered `delay` seconds from now.
 
         A new dump can have old entries, if its writer ended right after a long pause. It is outlived if
         the cluster kept running, even across a deploy, like the replicas of a writer that had stayed.
         A shorter pause adds to the age.
         """
         lifetime, stalled = self._config.tombstone_lifetime, dump.header.stalled_seconds
-        arrives_at = self.clock.monotonic() + min(CALL_TIMEOUT, lifetime / 2)
+        arrives_at = self.clock.monotonic() + delay + min(CALL_TIMEOUT, lifetime / 2)
         if dump.header.may_be_outlived:
             has_run_on = self.uptime >= self._replication.partitions.stalls.outliving_seconds
             was_running = history.is_known and history.began_at < dump.written_at

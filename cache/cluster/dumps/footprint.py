@@ -61,7 +61,7 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         """
         held = Counter(holder for row in table.rows for holder in row.holders)
         most = max(held.values(), default=0)
-        is_uneven = held.total() < (1 - RELIEF_MIN) * most * len(held)
+        is_uneven = _exceeds_average(most, held)
         return is_uneven and most > self.replicas_max and most * self.fill(config) > len(table.rows)
 
     def with_all_backups(self, config: ClusterConfig) -> Footprint:
@@ -80,6 +80,17 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         inherited = Footprint(loaded.member_count, self.memory_bytes, loaded.maps | self.maps)
         has_room = inherited.members_needed(config, replaced=inherited.member_count) == 1
         return inherited if self.member_count < loaded.member_count and has_room else self
+
+
+def is_crowded(member: MemberId, table: Table, fill: float) -> bool:
+    """Return whether `member` has more replicas than the others, and a cache of `fill` nearly fills it."""
+    held = Counter(holder for row in table.rows for holder in row.holders)
+    count = held[member]
+    return _exceeds_average(count, held) and count * fill > NEARLY_FULL * len(table.rows)
+
+
+def _exceeds_average(count: int, held: Counter[MemberId]) -> bool:
+    return held.total() < (1 - RELIEF_MIN) * count * len(held)
 
 
 def footprint_of(

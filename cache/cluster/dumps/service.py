@@ -37,6 +37,7 @@ from cache.cluster.dumps.awaited import dump_name, names_of_peers
 from cache.cluster.dumps.counters import folder_id
 from cache.cluster.dumps.file import UNLISTED
 from cache.cluster.dumps.folder import Dump, DumpFolder
+from cache.cluster.dumps.footprint import is_crowded
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, GuardState, Stage, StartProgress
@@ -94,6 +95,9 @@ HOST_WARNING_DELAY: Final = 3.0
 
 LOADED_LIFETIME: Final = 60.0
 """Maximum seconds for which a loaded dump is kept. After that, its entries are too stale to load again."""
+
+LOAD_MARGIN: Final = 0.1
+"""Fraction of `tombstone_lifetime` that a late host keeps for loading its dumps before they expire."""
 
 PENDING_WRITES_TIMEOUT: Final = 1.0
 """Seconds for which a dump waits for pending writes."""
@@ -274,17 +278,17 @@ class Dumps:
         """Return whether the partitions are spread over enough members to take the found dumps."""
         needed, table = self.folder.members_needed(), self._replication.partitions.table
         replica_count = self._replication.partitions.replica_count()
-        return needed == 1 or (
+        return (needed == 1 and not self._late_fill()) or (
             not self._is_short_of_members()
             and self._settled_version() != UNSETTLED
             and all(len(row.replicas) <= replica_count for row in table.rows)
         )
 
     def _lacks_members(self) -> bool:
-        """Return whether the found dumps need more members than the starting cluster has."""
-        return not self._needs_no_room() and self._is_short_of_members()
+        """Return whether the found dumps wait for further members."""
+        return not self._must_load_now() and self._is_short_of_members()
 
-    def _needs_no_room(self) -> bool:
+    def _must_load_now(self) -> bool:
         """Return whether this member joins a serving cluster, and sends its dumps without waiting for room.
 
         A late host waits for its other workers, like one that is in time. That wait must not let its dumps
@@ -292,14 +296,28 @@ class Dumps:
         """
         if self._start is None or not self._start.is_ordinary_join:
             return False
-        is_awaited = self._late_dumps_seconds() > self._config.join_timeout
-        return not is_awaited or self._hold.is_active or self.is_closing
+        if not self._late_dumps_seconds() or self._hold.is_active or self.is_closing:
+            return True
+        margin = LOAD_MARGIN * self._config.tombstone_lifetime
+        return any(self.folder.is_outlived(one, self._history, margin) for one in self.folder.found)
+
+    def _late_fill(self) -> float:
+        """Return the `Footprint.fill` of the found dumps if they add to a serving cluster, otherwise 0."""
+        if self._start is None or not self._start.is_ordinary_join:
+            return 0.0
+        return max(
+            (one.header.footprint.fill(self._config) for one in self.folder.found), default=0
+        )
 
     def _is_short_of_members(self) -> bool:
         """Return whether the cluster or one of its hosts has too few members for the found dumps."""
         needed, table = self.folder.members_needed(), self._replication.partitions.table
         if len(self._others()) + 1 < needed:
             return True
+        if fill := self._late_fill():
+            fill += self.writer.footprint().fill(self._config)
+            if is_crowded(self._replication.member, table, fill):
+                return True
         footprints = (dump.header.footprint for dump in self.folder.found)
         return needed > 1 and any(one.overloads_one(table, self._config) for one in footprints)
 
@@ -309,11 +327,12 @@ class Dumps:
         return start is not None and self._awake() >= start.absent_deadline + start.grace
 
     def _warn_of_few_members(self) -> None:
+        before = max(dump.header.footprint.member_count for dump in self.folder.found)
         logger.warning(
             "dumps.few_members members=%d before=%d: entries beyond their limits are evicted."
             " Start all members within join_timeout=%g s, or raise it."
             " Remove the limits from scripts that run between a stop and a start",
-            *(len(self._others()) + 1, self.folder.members_needed(), self._config.join_timeout),
+            *(len(self._others()) + 1, before, self._config.join_timeout),
         )
 
     async def open(self) -> None:
@@ -422,7 +441,7 @@ class Dumps:
         if self._lacks_members():
             # The first member's timeout applies, or that member would serve before the dumps are loaded.
             is_late = is_late or any(one.is_late for one in responses.values())
-        if self._needs_no_room() or self._has_capacity():
+        if self._must_load_now() or self._has_capacity():
             await self._send_found()
         elif is_late and not self._is_stuck():
             if self._lacks_members():
@@ -608,7 +627,10 @@ class Dumps:
         self._replication.late_dumps_until = max(self._replication.late_dumps_until, until)
 
     def _late_dumps_seconds(self) -> float:
-        """Return the seconds for which a missing dump may still arrive. A full restart renews them."""
+        """Return the seconds for which deletes of absent keys leave tombstones. A full restart renews them.
+
+        A missing dump can expire earlier, see `DumpFolder.is_outlived`.
+        """
         if self._stage is Stage.STARTING and self.folder.expects_late_dumps:
             return self._config.tombstone_lifetime
         return max(0.0, self._replication.late_dumps_until - self._clock.monotonic())

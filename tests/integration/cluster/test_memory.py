@@ -480,13 +480,18 @@ def test_a_dump_without_backups_waits_for_all_former_members(
     run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **config)
 
 
-async def _stop_hosts_in_turn(cluster: TestCluster, folder: Path) -> list[Address]:
-    """Store more than one member can hold, stop two hosts of four workers, and return their addresses."""
+async def _stop_hosts_in_turn(
+    cluster: TestCluster, folder: Path, count: int = 300
+) -> list[Address]:
+    """Store `count` entries, stop two hosts of four workers, and return their addresses.
+
+    One member cannot hold the default count.
+    """
     for host in "aaaabbbb":
         await cluster.add_member(host=host, dump_dir=str(folder / host))
     await cluster.wait_for_convergence()
     peers = [member.address for member in cluster.members]
-    await cluster.member(0).map("m").set_many(dict.fromkeys(range(300), VALUE))
+    await cluster.member(0).map("m").set_many(dict.fromkeys(range(count), VALUE))
     for workers in range(4), range(4, 8):
         await asyncio.gather(*map(cluster.remove_member, workers))
     return peers
@@ -522,18 +527,49 @@ def test_a_late_host_loads_its_dumps_when_its_workers_have_joined(
 
 
 @pytest.mark.sim
-def test_a_late_host_does_not_wait_until_its_dumps_expire(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("dumped", "new"), [(130, 130), (50, 170), (190, 0)])
+def test_a_late_host_leaves_room_for_the_entries_that_were_stored_meanwhile(
+    tmp_path: Path, dumped: int, new: int
+) -> None:
+    """Its first worker could hold the dumped entries or the new ones."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await _stop_hosts_in_turn(cluster, tmp_path, dumped)
+        await _start_workers(cluster, range(4), peers)
+        entries = cluster.member(0).map("m")
+        await entries.set_many(dict.fromkeys(range(dumped, dumped + new), VALUE))
+
+        await _start_workers(cluster, range(4, 8), peers)
+        await cluster.wait_for_convergence()
+
+        assert dumped + new == await entries.size()
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("join_timeout", "delay"), [(5.0, 52.0), (15.0, 47.0), (70.0, 0.0)])
+@pytest.mark.parametrize("was_late_before", [False, True])
+def test_a_late_host_does_not_wait_until_its_dumps_expire(
+    tmp_path: Path, join_timeout: float, delay: float, *, was_late_before: bool
+) -> None:
+    """After a run with a late host, `late_dumps_seconds` does not count down during the start."""
+
     async def scenario(cluster: TestCluster) -> None:
         peers = await _stop_hosts_in_turn(cluster, tmp_path)
+        if was_late_before:
+            for workers in range(4), range(4, 8):
+                await _start_workers(cluster, workers, peers)
+            for workers in range(4), range(4, 8):
+                await asyncio.gather(*map(cluster.remove_member, workers))
         await _start_workers(cluster, range(4), peers)
-        await cluster.sleep(17.0)
+        await cluster.sleep(delay)
 
-        await cluster.restart(4)
+        await cluster.restart(4, join_timeout=join_timeout)
 
         assert await cluster.member(0).map("m").size()
 
-    timeouts: dict[str, Any] = {"join_timeout": 15.0, "tombstone_lifetime": 30.0}  # Any: settings
-    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, **timeouts)
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, tombstone_lifetime=60.0)
 
 
 @pytest.mark.sim
