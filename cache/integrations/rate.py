@@ -54,7 +54,11 @@ class SyncLimiter:
         self._run = cache._run
 
     def hit(self, key: Key, *, cost: int = 1) -> Verdict:
-        """Count a hit if the limit allows it. A `cost` of 0 only reads."""
+        """Count a hit if the limit allows it. A `cost` of 0 only reads.
+
+        Raises:
+            NoQuorumError: the period exceeds 2 minutes, and a late host's dump may have the key's hits.
+        """
         return self._run(self._limiter.hit, key, cost=cost)
 
     def reset(self, key: Key) -> None:

@@ -150,7 +150,7 @@ class DumpWriter:
             if stage is Stage.DUMPING and me in row.replicas:
                 names = (*map(dump_name, row.replicas), *sorted(self._held[partition]))
                 shares.setdefault((names, None), []).append(partition)
-            # The owner of a lost partition has inherited nothing. A former heir may have dumped it.
+            # The new owner of a lost partition lacks its entries. An earlier owner may have dumped them.
             if row.owner not in (me, None) and row.lost <= self.version_at_leave:
                 shares.setdefault(((), row.owner), []).append(partition)
         return owned, End(

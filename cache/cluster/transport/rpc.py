@@ -159,7 +159,7 @@ class RpcEndpoint:
         self._one_way_handlers[message_type] = handler
 
     def set_starting(self, *, is_starting: bool) -> None:
-        """Set `ConnectionContext.is_starting`."""
+        """While `is_starting`, let clients retry the requests that have no handler yet."""
         self._context.is_starting = is_starting
 
     def doubt_for(self, seconds: float) -> None:
