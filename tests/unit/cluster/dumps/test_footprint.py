@@ -3,7 +3,7 @@
 import pytest
 
 from cache.cluster import ClusterConfig, LimitsConfig
-from cache.cluster.dumps.footprint import Footprint
+from cache.cluster.dumps.footprint import Footprint, is_crowded
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row, Table, TableVersion
 
@@ -42,3 +42,16 @@ def test_the_only_worker_of_a_host_is_overloaded_if_the_cache_exceeds_its_limit(
 
     assert overloads == Footprint(3, fill * LIMIT).overloads_one(table, config)
     assert not Footprint(3, fill * LIMIT, replicas_max=2).overloads_one(table, config)
+
+
+@pytest.mark.parametrize(
+    ("member", "backups", "fill", "expected"),
+    [("c", "cc", 0.75, False), ("c", "cc", 0.8, True), ("a", "cc", 3, False), ("c", "cd", 3, False)],
+)
+def test_a_member_is_crowded_only_if_further_workers_would_relieve_it(
+    member: str, backups: str, fill: float, *, expected: bool
+) -> None:
+    rows = tuple(Row(1, (MemberId(a), MemberId(b)), ()) for a, b in zip("ab", backups, strict=True))
+    table = Table(TableVersion(1, MemberId("a")), (), rows, {})
+
+    assert expected == is_crowded(MemberId(member), table, fill)
