@@ -12,8 +12,8 @@ that waits for a held delete.
 
 A hold outlasts the call's timeout, because the row would otherwise overwrite the other side's later writes.
 It ends `MERGE_SECONDS` after the backup's return, or at a stop in that time. The other side may have
-acknowledged the same write. A slow backup may stay a member, and so never return. That time then counts from
-the start of the hold.
+acknowledged the same write. A slow backup may stay a member, so its return to the partition counts, too.
+Its presence in the table proves nothing, because an owner below the member quorum gets no new table.
 """
 
 from __future__ import annotations
@@ -44,7 +44,6 @@ class HeldRow:
     replaced: Entry | None
     """The confirmed queue entry that the write has replaced, until the store has it."""
     backups: Sequence[MemberId]
-    started_at: float
     until: float
     has_merged: bool = False
 
@@ -71,7 +70,7 @@ class HeldRows:
         for write in writes:
             for key, entry, before in _unstored(write):
                 replaced = confirmed.setdefault(key, before)
-                self._holds[key] = HeldRow(ownership, entry.version, replaced, backups, now, until)
+                self._holds[key] = HeldRow(ownership, entry.version, replaced, backups, until)
         # This includes the repetition for a retry, which would otherwise acknowledge a held write.
         for write in writes:
             if write.error is None and any(change[:2] in confirmed for change in write.changes):
@@ -80,12 +79,9 @@ class HeldRows:
     def _on_table(self, old: Table, new: Table) -> None:
         returned = new.addresses.keys() - old.addresses.keys() if self._holds else set()
         for hold in self._holds.values():
-            if not returned.isdisjoint(hold.backups):
+            before, after = (one.rows[hold.ownership.partition].replicas for one in (old, new))
+            if not returned.union(set(after).difference(before)).isdisjoint(hold.backups):
                 hold.until, hold.has_merged = min(hold.until, self._now() + MERGE_SECONDS), True
-            elif not hold.has_merged:
-                has_stayed = all(backup in new.addresses for backup in hold.backups)
-                seconds = min(self._lifetime, MERGE_SECONDS) if has_stayed else self._lifetime
-                hold.until = hold.started_at + seconds
 
     def find(self, ownership: Ownership, name: str, key: bytes) -> HeldRow | None:
         """Return the hold of a key in the queue or the intents `name`. Discard one that has ended."""

@@ -329,6 +329,28 @@ def test_a_held_write_overwrites_no_later_write_of_the_other_side(write: Mode, e
     run_cluster(scenario, **rows.settings(write))
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_hold_outlasts_a_split_below_the_member_quorum(write: Mode, seed: int) -> None:
+    """The owner gets no table below the quorum, so its last one may still list the backup."""
+    rows = Rows(compares=False)
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, _, caller = _roles(cluster)
+        users = cluster.member(caller).map("users")
+        counting = asyncio.ensure_future(users.incr("ada"))
+        await cluster.sleep(0.01)
+        cluster.isolate(owner)
+        assert [101, True] == [await counting, await users.delete("ada")]
+
+        await cluster.sleep(MERGE_SECONDS + 20.0)
+        await _merge(cluster)
+        await cluster.sleep(MERGE_SECONDS + 20.0)
+
+        assert ({}, None) == (rows.rows, await users.get("ada"))
+
+    run_cluster(scenario, **rows.settings(write), member_quorum=2, seed=seed)
+
+
 def test_a_hold_delays_no_acknowledged_write_and_ends_when_the_backup_returns(
     write: Mode,
 ) -> None:
