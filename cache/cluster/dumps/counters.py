@@ -101,6 +101,8 @@ class CounterGuard:
         self.merge(writer, is_starting=True)
         self._spans_runs |= bool(writer.guarded)
         self._former_ids.add(writer.folder)
+        if writer.guarded:  # An active guard still expects the folders of the containers before it.
+            self._former_ids.update(writer.searched)
 
     def note_loaded(self, shares: Iterable[Share], written_at: float, now: float) -> None:
         """Record the shares of a dump whose entries have reached their owners. Both times are agreed ones."""

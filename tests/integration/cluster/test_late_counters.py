@@ -809,6 +809,25 @@ def test_a_new_container_stands_for_the_writer_of_its_dump(tmp_path: Path) -> No
     _run(scenario, tmp_path)
 
 
+def test_a_new_container_stands_for_all_that_had_its_folder_during_the_wait(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        member = cluster.member(0)
+        for generation in range(3):
+            await cluster.remove_member(member.index)
+            member = await cluster.add_member(
+                dump_dir=str(tmp_path / "0"), host=f"new-{generation}"
+            )
+        with pytest.raises(NoQuorumError):
+            await member.map("shop").incr(0)
+        for index in (1, 2):
+            await cluster.restart(index, peers=[member.address])
+        await cluster.sleep(5.0)
+
+        assert {1, 101} == await _increment_all(member)
+
+    _run(scenario, tmp_path)
+
+
 class _Hosts:
     """Stops and starts hosts in a random order. A host has one worker and its own folder."""
 
