@@ -15,6 +15,8 @@ from cache.errors import IndeterminateError, UnavailableError
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, replicas_of_first, run_on
 
+pytestmark = pytest.mark.sim
+
 KEY: Final = "ada"
 IDLE: Final = 2.0
 LIMIT_BYTES: Final = 1 << 20
@@ -315,7 +317,6 @@ def test_the_removal_of_a_key_that_another_call_has_expired_waits_for_the_backup
     run_cluster(scenario, size=2, partition_count=1, stores=stores(is_through=True))
 
 
-@pytest.mark.sim
 @pytest.mark.parametrize(("call", "value"), [("delete", None), ("pop", 1)])
 def test_only_a_delete_removes_a_key_that_the_other_side_of_a_split_has(
     call: str, value: int | None
