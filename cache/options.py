@@ -38,6 +38,7 @@ USUAL_CLUSTER_NAMES: Final[Mapping[str, str]] = {
         ("capacity", "max_bytes", "max_entries", "maxmemory", "maxsize", "memory", "size"),
         "limits.memory_bytes_max",
     ),
+    "bind": "advertise",
 }
 """Suggestions for `cluster://`, where the similar `near_cache.max_bytes` would not limit the entries."""
 

@@ -349,8 +349,8 @@ class Leaving:
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._replication.budget.remove_share_floor()
         logger.warning(
-            "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. If the"
-            " successor cannot start first, it has a minute with defer_backups=true."
+            "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. A reload"
+            " whose successors start first loses little. Otherwise consider defer_backups=true."
             " In a full stop, stop all members together, and give data=false to scripts that stay",
             *(len(staying), needed),
         )

@@ -302,6 +302,7 @@ def refusals() -> Iterator[tuple[str, str]]:
     yield f"{CLUSTER}?replica=2", "no option 'replica'; did you mean 'replicas'?"
     for limit in ("max_entries", "max_bytes", "maxsize", "maxmemory", "memory"):
         yield f"{CLUSTER}?{limit}=1000", "did you mean 'limits.memory_bytes_max'?"
+    yield "cluster://siblings/shop?bind=127.0.0.2", "did you mean 'advertise'?"
     yield "client://127.0.0.1:7400/users?max_bytes=1000", "did you mean 'near_cache.max_bytes'?"
     yield f"{CLUSTER}?replicas=2&replica_count=2", "replicas and replica_count set the same thing"
     yield f"{CLUSTER}?preset=moon", "preset='moon': must be one of local, lan, wan"

@@ -46,7 +46,12 @@ def test_the_only_worker_of_a_host_is_overloaded_if_the_cache_exceeds_its_limit(
 
 @pytest.mark.parametrize(
     ("member", "backups", "fill", "expected"),
-    [("c", "cc", 0.75, False), ("c", "cc", 0.8, True), ("a", "cc", 3, False), ("c", "cd", 3, False)],
+    [
+        ("c", "cc", 0.75, False),
+        ("c", "cc", 0.8, True),
+        ("a", "cc", 3, False),
+        ("c", "cd", 3, False),
+    ],
 )
 def test_a_member_is_crowded_only_if_further_workers_would_relieve_it(
     member: str, backups: str, fill: float, *, expected: bool
