@@ -828,6 +828,46 @@ def test_a_new_container_stands_for_all_that_had_its_folder_during_the_wait(tmp_
     _run(scenario, tmp_path)
 
 
+def test_new_containers_stand_for_earlier_ones_that_ran_alone(tmp_path: Path) -> None:
+    """Host 2 has every entry, so it runs without a guard. The dump of host 0 expects its first name."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.remove_member(0)
+        await cluster.restart(2, host="second")
+        await cluster.remove_member(2)
+        await asyncio.gather(*(cluster.restart(one, host=f"third-{one}") for one in range(3)))
+        await cluster.sleep(5.0)
+
+        assert {1, 101} == await _increment_all(cluster.member(0))
+
+    _run(scenario, tmp_path)
+
+
+def test_a_folder_does_not_stand_for_a_name_that_has_moved_to_another(tmp_path: Path) -> None:
+    """The hosts have the same path in production. The simulated ones need their own, so this is patched."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index, host in enumerate("ab"):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)), host=host)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        await asyncio.gather(cluster.restart(0, host="b"), cluster.restart(1, host="a"))
+        for index in range(2):
+            await cluster.remove_member(index)
+
+        await cluster.restart(0, host="b")
+        await cluster.sleep(5.0)
+
+        await _check_rejected(cluster)
+
+    with (
+        patch("cache.cluster.dumps.folder.folder_id", lambda member, _: member.host),
+        patch("cache.cluster.dumps.service.folder_id", lambda member, _: member.host),
+    ):
+        run_cluster(scenario, size=0, partition_count=6)
+
+
 class _Hosts:
     """Stops and starts hosts in a random order. A host has one worker and its own folder."""
 
