@@ -13,7 +13,7 @@ that waits for a held delete.
 A hold outlasts the call's timeout, because the row would otherwise overwrite the other side's later writes.
 It ends `MERGE_SECONDS` after the backup's return, or at a stop in that time. The other side may have
 acknowledged the same write. A slow backup may stay a member, so its return to the partition counts, too.
-Its presence in the table proves nothing, because an owner below the member quorum gets no new table.
+A listed backup may still be cut off, because an owner below the member quorum gets no new table.
 """
 
 from __future__ import annotations
@@ -77,10 +77,8 @@ class HeldRows:
                 write.time_out(IndeterminateError("the owner lost its backup during the write"))
 
     def _on_table(self, old: Table, new: Table) -> None:
-        returned = new.addresses.keys() - old.addresses.keys() if self._holds else set()
         for hold in self._holds.values():
-            before, after = (one.rows[hold.ownership.partition].replicas for one in (old, new))
-            if not returned.union(set(after).difference(before)).isdisjoint(hold.backups):
+            if any(_has_returned(one, hold.ownership.partition, old, new) for one in hold.backups):
                 hold.until, hold.has_merged = min(hold.until, self._now() + MERGE_SECONDS), True
 
     def find(self, ownership: Ownership, name: str, key: bytes) -> HeldRow | None:
@@ -114,6 +112,13 @@ class HeldRows:
         """Return approximately how many writes of the queue `name` are held."""
         now = self._now()
         return sum(key[0] == name and hold.until > now for key, hold in self._holds.items())
+
+
+def _has_returned(backup: MemberId, partition: int, old: Table, new: Table) -> bool:
+    """Return whether the table `new` adds a backup to the cluster, or to the replicas of its partition."""
+    if backup not in old.addresses:
+        return backup in new.addresses
+    return backup in new.rows[partition].replicas and backup not in old.rows[partition].replicas
 
 
 def _unstored(write: PendingWrite) -> list[tuple[Key, Entry, Entry | None]]:
