@@ -212,6 +212,7 @@ async def test_an_operation_outlasts_a_restart_although_its_partition_is_empty(
         assert done == operations(after)
 
 
+@pytest.mark.smoke
 async def test_a_clock_that_jumps_at_a_reboot_expires_no_result(folder: Path) -> None:
     """The dump seems an hour old, although a client may still be retrying."""
     async with worker(folder) as before:

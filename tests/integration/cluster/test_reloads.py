@@ -957,6 +957,7 @@ def test_dumps_with_large_results_are_loaded_over_narrow_links(
     run_cluster(scenario, size=0, partition_count=1, leave_timeout=60.0)
 
 
+@pytest.mark.sim
 @pytest.mark.parametrize("size", [1, BLOCK_BYTES], ids=["one_block", "two_blocks"])
 @pytest.mark.parametrize(("overwritten", "total"), [("first", 1), ("n", 11)])
 def test_a_retry_after_a_late_dump_takes_effect_once(
