@@ -349,8 +349,8 @@ class Leaving:
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._replication.budget.remove_share_floor()
         logger.warning(
-            "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. A reload"
-            " whose successors start first loses little. Otherwise consider defer_backups=true."
+            "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. Start the"
+            " successors first, or give them a minute with defer_backups=true, at the cost of backups."
             " In a full stop, stop all members together, and give data=false to scripts that stay",
             *(len(staying), needed),
         )

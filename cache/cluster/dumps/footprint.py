@@ -85,7 +85,7 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
 def is_crowded(member: MemberId, table: Table, fill: float) -> bool:
     """Return whether `member` has more replicas than the others, and a cache of `fill` nearly fills it.
 
-    The bound is below the limit, because partitions differ in size and a serving cluster takes new writes.
+    `NEARLY_FULL` leaves room, because partitions differ in size and a serving cluster takes new writes.
     """
     held = Counter(holder for row in table.rows for holder in row.holders)
     count = held[member]

@@ -499,7 +499,7 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     wanted = picture.view["wanted"]
     growth = len(holders) / max(staying, wanted) if len(holders) > wanted else 0
     if any((row["memory"] or 0) * growth > (row["memory_limit"] or math.inf) for row in holders):
-        why = "The others take over, but may be full. They then evict, unless defer_backups is set."
+        why = "The others take over, but may reach their memory limit and evict; see defer_backups."
     if picture.view["cluster"] != "cache":
         command += f" --cluster-name {picture.view['cluster']}"
     # A drain stops only the member. The application around it would stay up and fail every request.
