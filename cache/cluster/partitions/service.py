@@ -55,6 +55,9 @@ from cache.retries import Backoff
 logger = GuardedLogger(__name__)
 
 WERE_LEAVING: Final = ": their holders were leaving, so dumps may have the entries"
+WERE_SILENT: Final = (
+    ": their entries return only if a holder was merely blocked, or a dump has them"
+)
 
 CALL_TIMEOUT: Final = 1.0
 """Timeout of one table request in seconds. Failed requests are retried."""
@@ -486,10 +489,13 @@ class PartitionService:
             # A member that left gracefully has logged the fate of its entries, which may be in a dump.
             holders = dict.fromkeys(holder for p in lost for holder in old.rows[p].replicas)
             known = filter(None, map(self._membership.member, holders))
-            hint = WERE_LEAVING if all(one.leaving for one in known) else ""
+            were_leaving = all(one.leaving for one in known)
+            hint = WERE_LEAVING if were_leaving else WERE_SILENT
             is_quiet = self.expects_dumps or all(map(self.has_left, holders))
             if not self._config.data:  # It cannot know of dumps, so the data members report.
-                is_quiet |= bool(hint) or any(one.holds_data for one in self._membership.members())
+                is_quiet |= were_leaving or any(
+                    one.holds_data for one in self._membership.members()
+                )
             level = logging.DEBUG if is_quiet else logging.WARNING
             logger.log(
                 level, "partitions.lost count=%d partitions=%s%s", len(lost), lost[:16], hint
