@@ -28,9 +28,6 @@ from cache.cluster.ids import MemberId, parse_address, tagged_hostname
 from cache.cluster.membership.members import Member
 from cache.cluster.replication.entries import Guarded
 
-FORMER_IDS_MAX: Final = 64
-"""Names that a folder keeps from its earlier containers."""
-
 
 def folder_id(member: Member, path: PurePath | None) -> str:
     """Return a name for a member's dump folder that tells hosts and containers apart; empty without one."""
@@ -57,8 +54,11 @@ class CounterGuard:
         """The partitions of which this member has loaded a whole replica since their last loss."""
         self._oldest_dump = math.inf
         """The agreed time of the oldest dump that had such a replica."""
-        self._former_ids: list[str] = []
-        """The earlier names of this member's folder, latest first. Other hosts' dumps may expect them."""
+        self._former_ids: set[str] = set()
+        """The `folder_id` of each writer whose dump this member has found.
+
+        Older ids do not pass on, because a host may have one of them again, with another volume.
+        """
         self._folder_of: dict[MemberId, str] = {}
         self._searched: dict[MemberId, tuple[str, ...]] = {}
         """The `GuardState.searched` of each member at the last poll."""
@@ -75,7 +75,7 @@ class CounterGuard:
             folders=tuple(sorted(self.folders)),
             loaded=tuple(sorted(self._loaded)),
             is_outdated=self._oldest_dump < self._outdated_before,
-            searched=() if has_unread_dump else (folder, *self._former_ids),
+            searched=() if has_unread_dump else (folder, *sorted(self._former_ids)),
         )
 
     def merge(self, other: GuardState, *, is_starting: bool) -> None:
@@ -103,8 +103,7 @@ class CounterGuard:
             self._found.setdefault(written_at, set()).add(writer)
         self.merge(writer, is_starting=True)
         self._spans_runs |= bool(writer.guarded)
-        names = dict.fromkeys((writer.folder, *writer.searched, *self._former_ids))
-        self._former_ids = list(names)[:FORMER_IDS_MAX]
+        self._former_ids.add(writer.folder)
 
     def note_loaded(self, shares: Iterable[Share], written_at: float, now: float) -> None:
         """Record the shares of a dump whose entries have reached their owners. Both times are agreed ones."""
@@ -124,8 +123,6 @@ class CounterGuard:
         """Record the `folder_id` of a member, and discard those of the members that are no longer known."""
         if member not in self._folder_of:
             self._folder_of = {one: its for one, its in self._folder_of.items() if is_known(one)}
-            if folder in self._former_ids:  # The name may have moved to another volume.
-                self._former_ids.remove(folder)
         self._folder_of[member] = folder
 
     def expect(self, members: Iterable[MemberId], *, keeps_earlier: bool) -> None:

@@ -809,63 +809,62 @@ def test_a_new_container_stands_for_the_writer_of_its_dump(tmp_path: Path) -> No
     _run(scenario, tmp_path)
 
 
-def test_a_new_container_stands_for_all_that_had_its_folder_during_the_wait(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("is_renamed", "seconds"), [(False, 5.0), (True, 125.0)])
+def test_a_new_container_that_restarts_extends_the_wait_but_loses_no_sum(
+    tmp_path: Path, seconds: float, *, is_renamed: bool
+) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        member = cluster.member(0)
-        for generation in range(3):
-            await cluster.remove_member(member.index)
-            member = await cluster.add_member(
-                dump_dir=str(tmp_path / "0"), host=f"new-{generation}"
-            )
-        with pytest.raises(NoQuorumError):
-            await member.map("shop").incr(0)
-        for index in (1, 2):
-            await cluster.restart(index, peers=[member.address])
-        await cluster.sleep(5.0)
-
-        assert {1, 101} == await _increment_all(member)
-
-    _run(scenario, tmp_path)
-
-
-def test_new_containers_stand_for_earlier_ones_that_ran_alone(tmp_path: Path) -> None:
-    """Host 2 has every entry, so it runs without a guard. The dump of host 0 expects its first name."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.remove_member(0)
-        await cluster.restart(2, host="second")
-        await cluster.remove_member(2)
-        await asyncio.gather(*(cluster.restart(one, host=f"third-{one}") for one in range(3)))
-        await cluster.sleep(5.0)
+        for _ in range(2):
+            await cluster.remove_member(0)
+            await (cluster.restart(0, host="new") if is_renamed else cluster.restart(0))
+        await asyncio.gather(*map(cluster.restart, (1, 2)))
+        await cluster.sleep(seconds)
 
         assert {1, 101} == await _increment_all(cluster.member(0))
 
     _run(scenario, tmp_path)
 
 
-def test_a_folder_does_not_stand_for_a_name_that_has_moved_to_another(tmp_path: Path) -> None:
-    """The hosts have the same path in production. The simulated ones need their own, so this is patched."""
+def test_a_volume_does_not_stand_for_its_former_host(tmp_path: Path) -> None:
+    """A spare host runs twice with the volume of host 0, which then returns with an empty disk."""
 
     async def scenario(cluster: TestCluster) -> None:
-        for index, host in enumerate("ab"):
-            await cluster.add_member(dump_dir=str(tmp_path / str(index)), host=host)
-        await cluster.wait_for_convergence()
+        await add_hosts(cluster, tmp_path, 2)
         await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
-        await asyncio.gather(*map(cluster.remove_member, range(2)))
-        await asyncio.gather(cluster.restart(0, host="b"), cluster.restart(1, host="a"))
-        for index in range(2):
+        await cluster.remove_member(0)
+        (tmp_path / "0").rename(tmp_path / "spare")
+        await cluster.add_member(dump_dir=str(tmp_path / "spare"))
+        for index in (2, 0):
+            await cluster.wait_for_convergence()
+            await cluster.remove_member(2)
+            await cluster.restart(index)
+        await cluster.wait_for_convergence()
+        for index in (1, 0):
             await cluster.remove_member(index)
 
-        await cluster.restart(0, host="b")
-        await cluster.sleep(5.0)
+        for index in (1, 2):
+            await cluster.restart(index)
+            await cluster.sleep(5.0)
 
-        await _check_rejected(cluster)
+        with pytest.raises(NoQuorumError):
+            await cluster.member(1).map("shop").incr(0)
 
-    with (
-        patch("cache.cluster.dumps.folder.folder_id", lambda member, _: member.host),
-        patch("cache.cluster.dumps.service.folder_id", lambda member, _: member.host),
-    ):
-        run_cluster(scenario, size=0, partition_count=6)
+    run_cluster(scenario, size=0, partition_count=6)
+
+
+def test_a_delete_outlasts_a_long_downtime_before_the_late_host_starts(tmp_path: Path) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.member(0).map("shop").delete(0)
+        await cluster.remove_member(0)
+        await cluster.sleep(900.0)
+
+        for index in range(3):
+            await cluster.restart(index)
+            await cluster.sleep(20.0)
+
+        assert set(KEYS) - {0} == set(await cluster.member(0).map("shop").get_many(KEYS))
+
+    _run(scenario, tmp_path)
 
 
 class _Hosts:
