@@ -350,7 +350,7 @@ class Leaving:
         self._replication.budget.remove_share_floor()
         logger.warning(
             "leaving.few_members staying=%d needed=%d: the other members may lack room, and evict. Start the"
-            " successors first, or give them a minute with defer_backups=true, at the cost of backups."
+            " successors first, or set defer_backups=true, which omits backups for up to a minute."
             " In a full stop, stop all members together, and give data=false to scripts that stay",
             *(len(staying), needed),
         )
