@@ -13,6 +13,7 @@ A dump is outdated if a member stayed after it was written, or if a later run ha
 end no guard, and its entries count as absent for increments.
 
 `clear` and `invalidate_tags` raise after they have passed a guarded partition, because they miss its entries.
+A guarded partition also rejects an `add` of a number, and ignores `touch` and `persist` of outdated entries.
 """
 
 from __future__ import annotations
@@ -55,10 +56,7 @@ class CounterGuard:
         self._oldest_dump = math.inf
         """The agreed time of the oldest dump that had such a replica."""
         self._former_ids: set[str] = set()
-        """The `folder_id` of each writer whose dump this member has found.
-
-        Older ids do not pass on, because a host may have one of them again, with another volume.
-        """
+        """The ids that this member's folder had in earlier containers. Other dumps may expect them."""
         self._folder_of: dict[MemberId, str] = {}
         self._searched: dict[MemberId, tuple[str, ...]] = {}
         """The `GuardState.searched` of each member at the last poll."""
@@ -76,6 +74,16 @@ class CounterGuard:
             loaded=tuple(sorted(self._loaded)),
             is_outdated=self._oldest_dump < self._outdated_before,
             searched=() if has_unread_dump else (folder, *sorted(self._former_ids)),
+        )
+
+    def inherited_ids(self, *, is_long_run: bool) -> tuple[str, ...]:
+        """Return the former ids that this member's dump passes on to the next container.
+
+        A run of `tombstone_lifetime` has outlived the dumps that expect them, unless a guard still waits.
+        They end then, because a host may get one of them again, with another volume.
+        """
+        return (
+            () if is_long_run and not self.guarded.partitions else tuple(sorted(self._former_ids))
         )
 
     def merge(self, other: GuardState, *, is_starting: bool) -> None:
@@ -103,7 +111,7 @@ class CounterGuard:
             self._found.setdefault(written_at, set()).add(writer)
         self.merge(writer, is_starting=True)
         self._spans_runs |= bool(writer.guarded)
-        self._former_ids.add(writer.folder)
+        self._former_ids.update((writer.folder, *writer.searched))
 
     def note_loaded(self, shares: Iterable[Share], written_at: float, now: float) -> None:
         """Record the shares of a dump whose entries have reached their owners. Both times are agreed ones."""
@@ -123,6 +131,7 @@ class CounterGuard:
         """Record the `folder_id` of a member, and discard those of the members that are no longer known."""
         if member not in self._folder_of:
             self._folder_of = {one: its for one, its in self._folder_of.items() if is_known(one)}
+            self._former_ids.discard(folder)  # The id may have moved to another volume.
         self._folder_of[member] = folder
 
     def expect(self, members: Iterable[MemberId], *, keeps_earlier: bool) -> None:

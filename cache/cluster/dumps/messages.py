@@ -55,7 +55,10 @@ class GuardState(msgspec.Struct, frozen=True, array_like=True):
     is_outdated: bool = False
     """Whether the member has loaded an outdated dump. Its `loaded` partitions then end no guard."""
     searched: tuple[str, ...] = ()
-    """The present and former names of the member's folder; empty while that has an unread dump."""
+    """The present and former names of the member's folder; empty while that has an unread dump.
+
+    A dump has `CounterGuard.inherited_ids` here.
+    """
     outdated_hlc: int = 0
     """See `Guarded.outdated_hlc`."""
     last_hlc: int = 0

@@ -233,15 +233,21 @@ class DumpWriter:
             stalled_seconds=max(0.0, stalls.seconds),
             has_majority=has_majority,
             expects_late_dumps=now < self._replication.late_dumps_until,
-            counters=self._guard_state(now, agreed, replicas),
+            counters=self._guard_state(history, now, agreed, replicas),
             span=history.span_at(
                 now, self._config.tombstone_lifetime, agreed if has_majority else None
             ),
         )
 
-    def _guard_state(self, now: float, agreed: float, replicas: Replicas) -> GuardState:
+    def _guard_state(
+        self, history: DeleteHistory, now: float, agreed: float, replicas: Replicas
+    ) -> GuardState:
         """Return the state of the `CounterGuard` for a dump. Its entries are outdated if a member stays."""
-        state = self._folder.guard_state(self._membership.local())
+        is_long_run = history.is_known and now - history.began_at >= self._config.tombstone_lifetime
+        state = replace(
+            self._folder.guard_state(self._membership.local()),
+            searched=self._folder.counters.inherited_ids(is_long_run=is_long_run),
+        )
         if replicas:
             state = replace(
                 state, last_hlc=self._replication.hlc.last, last_load=_last_load(replicas)

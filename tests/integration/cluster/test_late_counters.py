@@ -809,20 +809,95 @@ def test_a_new_container_stands_for_the_writer_of_its_dump(tmp_path: Path) -> No
     _run(scenario, tmp_path)
 
 
-@pytest.mark.parametrize(("is_renamed", "seconds"), [(False, 5.0), (True, 125.0)])
-def test_a_new_container_that_restarts_extends_the_wait_but_loses_no_sum(
-    tmp_path: Path, seconds: float, *, is_renamed: bool
-) -> None:
+def test_a_new_container_stands_for_all_that_had_its_folder_during_the_wait(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        for _ in range(2):
-            await cluster.remove_member(0)
-            await (cluster.restart(0, host="new") if is_renamed else cluster.restart(0))
-        await asyncio.gather(*map(cluster.restart, (1, 2)))
-        await cluster.sleep(seconds)
+        member = cluster.member(0)
+        for generation in range(3):
+            await cluster.remove_member(member.index)
+            member = await cluster.add_member(
+                dump_dir=str(tmp_path / "0"), host=f"new-{generation}"
+            )
+        with pytest.raises(NoQuorumError):
+            await member.map("shop").incr(0)
+        for index in (1, 2):
+            await cluster.restart(index, peers=[member.address])
+        await cluster.sleep(5.0)
+
+        assert {1, 101} == await _increment_all(member)
+
+    _run(scenario, tmp_path)
+
+
+def test_new_containers_stand_for_earlier_ones_that_ran_alone(tmp_path: Path) -> None:
+    """Host 2 has every entry, so it runs without a guard. The dump of host 0 expects its first name."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await cluster.remove_member(0)
+        await cluster.restart(2, host="second")
+        await cluster.remove_member(2)
+        await asyncio.gather(*(cluster.restart(one, host=f"third-{one}") for one in range(3)))
+        await cluster.sleep(5.0)
 
         assert {1, 101} == await _increment_all(cluster.member(0))
 
     _run(scenario, tmp_path)
+
+
+def test_a_folder_does_not_stand_for_a_name_that_has_moved_to_another(tmp_path: Path) -> None:
+    """The hosts have the same path in production. The simulated ones need their own, so this is patched."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index, host in enumerate("ab"):
+            await cluster.add_member(dump_dir=str(tmp_path / str(index)), host=host)
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        await asyncio.gather(*map(cluster.remove_member, range(2)))
+        await asyncio.gather(cluster.restart(0, host="b"), cluster.restart(1, host="a"))
+        for index in range(2):
+            await cluster.remove_member(index)
+
+        await cluster.restart(0, host="b")
+        await cluster.sleep(5.0)
+
+        await _check_rejected(cluster)
+
+    with (
+        patch("cache.cluster.dumps.folder.folder_id", lambda member, _: member.host),
+        patch("cache.cluster.dumps.service.folder_id", lambda member, _: member.host),
+    ):
+        run_cluster(scenario, size=0, partition_count=6)
+
+
+@pytest.mark.parametrize("scripted", ["0", "01", "10"])
+@pytest.mark.parametrize("workers", [1, 3])
+def test_one_off_containers_between_a_stop_and_a_start_block_no_counter(
+    tmp_path: Path, scripted: str, workers: int
+) -> None:
+    """Each container has a new name, and the volume of its host."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        members = {"0": range(workers), "1": range(workers, 2 * workers)}
+        for volume in "01":
+            for _ in range(workers):
+                await cluster.add_member(dump_dir=str(tmp_path / volume), host=f"old-{volume}")
+        await cluster.wait_for_convergence()
+        await cluster.member(0).map("shop").set_many(dict.fromkeys(KEYS, 100))
+        await cluster.sleep(40.0)
+        for volume in "01":
+            await asyncio.gather(*map(cluster.remove_member, members[volume]))
+
+        def start(volume: str, name: str) -> list[Awaitable[MemberHandle]]:
+            return [cluster.restart(one, host=f"{name}-{volume}") for one in members[volume]]
+
+        for volume in scripted:
+            await asyncio.gather(*start(volume, "script"))
+            await asyncio.gather(*map(cluster.remove_member, members[volume]))
+        await asyncio.gather(*start("0", "new"), *start("1", "new"))
+        await cluster.sleep(5.0)
+
+        assert {1, 101} == await _increment_all(cluster.member(0))
+
+    run_cluster(scenario, size=0, partition_count=6, tombstone_lifetime=30.0)
 
 
 def test_a_volume_does_not_stand_for_its_former_host(tmp_path: Path) -> None:
@@ -835,7 +910,7 @@ def test_a_volume_does_not_stand_for_its_former_host(tmp_path: Path) -> None:
         (tmp_path / "0").rename(tmp_path / "spare")
         await cluster.add_member(dump_dir=str(tmp_path / "spare"))
         for index in (2, 0):
-            await cluster.wait_for_convergence()
+            await cluster.sleep(130.0)
             await cluster.remove_member(2)
             await cluster.restart(index)
         await cluster.wait_for_convergence()
@@ -849,7 +924,7 @@ def test_a_volume_does_not_stand_for_its_former_host(tmp_path: Path) -> None:
         with pytest.raises(NoQuorumError):
             await cluster.member(1).map("shop").incr(0)
 
-    run_cluster(scenario, size=0, partition_count=6)
+    run_cluster(scenario, size=0, partition_count=6, tombstone_lifetime=120.0)
 
 
 def test_a_delete_outlasts_a_long_downtime_before_the_late_host_starts(tmp_path: Path) -> None:
