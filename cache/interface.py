@@ -149,7 +149,7 @@ class Cache(ABC, Generic[V]):
         one of its tags is invalidated during the load, the callers get the loaded value but it is not stored.
         If a load fails after the caller that began it was cancelled, another caller's factory runs. A load
         that needs its own key, even through other loads, raises `CacheError`.
-        A factory can start after its caller was cancelled, so bind its arguments when you create it.
+        A factory can start after its caller was cancelled, so capture its values, as `partial` does.
 
         A cache that encodes values gives every caller the decoded value. It replaces a value that it cannot
         decode, and returns a value that it cannot store unchanged. `stats` counts both.

@@ -55,9 +55,7 @@ from cache.retries import Backoff
 logger = GuardedLogger(__name__)
 
 WERE_LEAVING: Final = ": their holders were leaving, so dumps may have the entries"
-WERE_SILENT: Final = (
-    ": their entries return only if a holder was merely blocked, or a dump has them"
-)
+WERE_SILENT: Final = ": their entries return if a holder was only paused or cut off, or from a dump"
 
 CALL_TIMEOUT: Final = 1.0
 """Timeout of one table request in seconds. Failed requests are retried."""
