@@ -79,8 +79,8 @@ class CounterGuard:
     def inherited_ids(self, *, is_long_run: bool) -> tuple[str, ...]:
         """Return the former ids that this member's dump passes on to the next container.
 
-        A run of `tombstone_lifetime` has outlived the dumps that expect them, unless a guard still waits.
-        They end then, because a host may get one of them again, with another volume.
+        The dump omits them after a run of `tombstone_lifetime`, unless a guard still waits. A host may get
+        such an id again with another volume, and this folder would then stand for its missing dump.
         """
         return (
             () if is_long_run and not self.guarded.partitions else tuple(sorted(self._former_ids))
@@ -128,7 +128,10 @@ class CounterGuard:
     def note_folder(
         self, member: MemberId, folder: str, is_known: Callable[[MemberId], object]
     ) -> None:
-        """Record the `folder_id` of a member, and discard those of the members that are no longer known."""
+        """Record the `folder_id` of a member, and discard those of the members that are no longer known.
+
+        That id also stops being a former id of this member's folder.
+        """
         if member not in self._folder_of:
             self._folder_of = {one: its for one, its in self._folder_of.items() if is_known(one)}
             self._former_ids.discard(folder)  # The id may have moved to another volume.

@@ -104,3 +104,13 @@ def test_one_replica_ends_a_guard_that_began_after_a_guard_of_two_runs_had_ended
     guard.advance({READER: report}, may_arrive=True)
 
     assert {1} == guard.guarded.partitions
+
+
+def test_former_ids_outlast_a_long_run_only_while_the_guard_waits() -> None:
+    guarding, idle = begun(), CounterGuard(Guarded())
+    for guard in guarding, idle:
+        guard.note_dump(GuardState(folder="second", searched=("first",)), 1.0)
+
+    assert ("first", "second") == guarding.inherited_ids(is_long_run=True)
+    assert ("first", "second") == idle.inherited_ids(is_long_run=False)
+    assert () == idle.inherited_ids(is_long_run=True)
