@@ -14,7 +14,7 @@ from cache.cluster.replication import sending
 from cache.cluster.replication.repair import Repair
 from cache.cluster.stores.held_rows import MERGE_SECONDS
 from cache.errors import ResultLostError
-from cache.testing import RecordingStore, TestCluster, run_cluster
+from cache.testing import MapHandle, RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, replicas_of_first
 
 pytestmark = [pytest.mark.sim, pytest.mark.parametrize("write", ["through", "behind"])]
@@ -309,17 +309,23 @@ def test_a_write_without_a_retry_is_held_only_if_its_backup_may_still_run(
     run_cluster(scenario, **rows.settings(write), tombstone_lifetime=150.0)
 
 
+async def _delete_beside_a_hold(cluster: TestCluster) -> tuple[int, MapHandle]:
+    """Cut off the owner during an increment, which the other side then repeats and deletes."""
+    owner, _, caller = _roles(cluster)
+    users = cluster.member(caller).map("users")
+    counting = asyncio.ensure_future(users.incr("ada"))
+    await cluster.sleep(0.01)
+    cluster.isolate(owner)
+    assert [101, True] == [await counting, await users.delete("ada")]
+    return owner, users
+
+
 @pytest.mark.parametrize("ending", ["merge", "stop"])
 def test_a_held_write_overwrites_no_later_write_of_the_other_side(write: Mode, ending: str) -> None:
     rows = Rows(compares=False)
 
     async def scenario(cluster: TestCluster) -> None:
-        owner, _, caller = _roles(cluster)
-        users = cluster.member(caller).map("users")
-        counting = asyncio.ensure_future(users.incr("ada"))
-        await cluster.sleep(0.01)
-        cluster.isolate(owner)
-        assert [101, True] == [await counting, await users.delete("ada")]
+        owner, users = await _delete_beside_a_hold(cluster)
 
         await (cluster.sleep(200.0) if ending == "merge" else cluster.remove_member(owner))
         await _merge(cluster)
@@ -335,12 +341,7 @@ def test_a_hold_outlasts_a_split_below_the_member_quorum(write: Mode, seed: int)
     rows = Rows(compares=False)
 
     async def scenario(cluster: TestCluster) -> None:
-        owner, _, caller = _roles(cluster)
-        users = cluster.member(caller).map("users")
-        counting = asyncio.ensure_future(users.incr("ada"))
-        await cluster.sleep(0.01)
-        cluster.isolate(owner)
-        assert [101, True] == [await counting, await users.delete("ada")]
+        _, users = await _delete_beside_a_hold(cluster)
 
         await cluster.sleep(MERGE_SECONDS + 20.0)
         await _merge(cluster)
