@@ -381,6 +381,15 @@ def test_a_hold_delays_no_acknowledged_write_and_ends_when_the_backup_returns(
     run_cluster(scenario, **rows.settings(write))
 
 
+async def _store_then_pause(cluster: TestCluster, caller: int, backup: int) -> MapHandle:
+    """Store the row 1, and pause the backup. Return the map of the caller."""
+    users = cluster.member(caller).map("users")
+    await users.set("ada", 1)
+    await cluster.sleep(1.0)
+    await cluster.pause(backup)
+    return users
+
+
 @pytest.mark.parametrize("is_back", [True, False])
 def test_a_hold_ends_if_its_slow_backup_stays_a_member(write: Mode, is_back: bool) -> None:
     """The backup is dropped from the partition before any probe misses it. No retry arrives."""
@@ -388,10 +397,7 @@ def test_a_hold_ends_if_its_slow_backup_stays_a_member(write: Mode, is_back: boo
 
     async def scenario(cluster: TestCluster) -> None:
         owner, backup, caller = _roles(cluster)
-        users = cluster.member(caller).map("users")
-        await users.set("ada", 1)
-        await cluster.sleep(1.0)
-        await cluster.pause(backup)
+        users = await _store_then_pause(cluster, caller, backup)
         setting = asyncio.ensure_future(users.set("ada", 2))
         await cluster.sleep(0.1)
         await cluster.kill(caller)
@@ -416,10 +422,7 @@ def test_an_acknowledged_retry_is_never_held(write: Mode, call: str, seconds: fl
 
     async def scenario(cluster: TestCluster) -> None:
         _, backup, caller = _roles(cluster)
-        users = cluster.member(caller).map("users")
-        await users.set("ada", 1)
-        await cluster.sleep(1.0)
-        await cluster.pause(backup)
+        users = await _store_then_pause(cluster, caller, backup)
 
         with patch.object(sending, "CONFIRM_TIMEOUT", seconds):
             await (users.clear() if call == "clear" else users.set_many({"ada": 2}))
