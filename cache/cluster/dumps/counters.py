@@ -130,7 +130,7 @@ class CounterGuard:
     ) -> None:
         """Record the `folder_id` of a member, and discard those of the members that are no longer known.
 
-        That id also stops being a former id of this member's folder.
+        The folder here stops counting `folder` as a former id when it first sees that member.
         """
         if member not in self._folder_of:
             self._folder_of = {one: its for one, its in self._folder_of.items() if is_known(one)}
