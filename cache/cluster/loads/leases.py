@@ -230,6 +230,8 @@ class Leases:
 
         Other leases continue and record the tags, because their loaders may still add one of them.
         """
+        if not self.granted:
+            return
         gone = set(tags)
         for key, lease in list(self.granted.items()):
             if key[0] != partition or key[1] != map_name:

@@ -501,12 +501,12 @@ class PartitionReplica:
 
     def tagged(self, map_name: str, tags: AbstractSet[str], now: float) -> list[bytes]:
         """Return the live keys of a map whose values have one of these tags, sorted."""
-        entries = self._maps.get(map_name, {})
-        return sorted(
-            k
-            for k, e in entries.items()
-            if e.value is not None and now < e.expires_at and has_tag(e.value, tags)
-        )
+        keys = []
+        for key, entry in self._maps.get(map_name, {}).items():
+            if entry.value is not None and now < entry.expires_at and has_tag(entry.value, tags):
+                keys.append(key)
+        keys.sort()
+        return keys
 
     def live_total(self, now: float) -> int:
         """Count the live keys of all maps. Visits only the keys that the next sweep will check."""
