@@ -857,6 +857,28 @@ async def test_a_rejected_renewal_leaves_a_later_load_of_the_key_shared(
     assert [index] == new.started
 
 
+@pytest.mark.parametrize("write", ["set", "set_many", "add", "incr"])
+def test_a_write_releases_the_callers_that_wait_for_a_load(write: str) -> None:
+    """They get its value at once, although the loader of another member still runs."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        _, owner, (first, second) = await _placed(cluster)
+        loads, users = Loads(released=False), cluster.member(owner).map("users")
+        loader = _get(cluster, first, loads)
+        await _begun(cluster, loads)
+        waiter = _get(cluster, second, loads)
+        await cluster.sleep(0.1)
+
+        await (users.set_many({KEY: 1}) if write == "set_many" else getattr(users, write)(KEY, 1))
+        await cluster.sleep(0.1)
+
+        assert waiter.done()
+        loads.released.set()
+        assert (1, "loaded", 1) == (await waiter, await loader, await users.get(KEY))
+
+    run_cluster(scenario, size=3, partition_count=8)
+
+
 @cluster_test("simulated", size=1, partition_count=1)
 async def test_a_processor_that_deletes_an_absent_key_outdates_its_load(
     cluster: TestCluster,
