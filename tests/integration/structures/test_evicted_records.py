@@ -187,6 +187,33 @@ def test_a_clear_removes_a_key_whose_eviction_the_promoted_backup_has_missed() -
     run_cluster(scenario, **SETTINGS)
 
 
+@pytest.mark.parametrize("write_quorum", [None, 2])
+def test_a_write_through_clear_leaves_no_key_whose_eviction_a_backup_has_missed(
+    write_quorum: int | None,
+) -> None:
+    rows = RecordingStore()
+    rows.rows["ada"] = 0
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, lagging, other = map(cluster.member, replicas_of_first(cluster))
+        users = other.map("users")
+        await users.set_many(dict.fromkeys(range(LIMIT), 100))
+        cluster.cut(owner.index, lagging.index)
+        evicting = asyncio.ensure_future(users.get("ada"))
+        await cluster.sleep(0.01)
+        clearing = asyncio.ensure_future(users.clear())
+        await cluster.sleep(0.01)
+
+        await cluster.kill(owner.index)
+        cluster.set_cuts([])
+        await asyncio.gather(clearing, evicting)
+
+        assert 0 == await users.size()
+
+    stores = {"users": StoreConfig(store=rows, write="through")}
+    run_cluster(scenario, stores=stores, write_quorum=write_quorum, **SETTINGS)
+
+
 @pytest.mark.parametrize("has_store", [False, True])
 def test_an_invalidation_leaves_no_value_that_an_evicted_reload_has_replaced(
     has_store: bool,
