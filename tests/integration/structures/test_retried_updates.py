@@ -414,6 +414,30 @@ def test_a_hold_ends_if_its_slow_backup_stays_a_member(write: Mode, is_back: boo
     run_cluster(scenario, **rows.settings(write), gossip=SLOW_PROBES)
 
 
+def test_a_hold_ends_after_its_backup_has_restarted(write: Mode) -> None:
+    """The caller dies, so no retry arrives. The backup returns as a new member at the same address."""
+    rows = Rows()
+
+    async def scenario(cluster: TestCluster) -> None:
+        owner, backup, other = _roles(cluster)
+        users = await _store_then_pause(cluster, other, backup)
+        setting = asyncio.ensure_future(users.set("ada", 2))
+        await cluster.sleep(0.1)
+        await cluster.kill(other)
+        await asyncio.gather(setting, cluster.sleep(10.0), return_exceptions=True)
+        assert (write == "behind") == (await cluster.member(owner).inspect("stats"))["stores.held"]
+
+        await cluster.kill(backup)
+        await cluster.restart(backup)
+        await cluster.sleep(MERGE_SECONDS - 10.0)
+        assert 1 == rows.rows["ada"]
+        await cluster.sleep(30.0)
+
+        assert 2 == rows.rows["ada"]
+
+    run_cluster(scenario, **rows.settings(write))
+
+
 @pytest.mark.parametrize("call", ["clear", "set_many"])
 @pytest.mark.parametrize("seconds", [1.0, 2.8])
 def test_an_acknowledged_retry_is_never_held(write: Mode, call: str, seconds: float) -> None:
