@@ -464,7 +464,8 @@ async def test_a_pipeline_keeps_its_order_when_its_first_owner_returns(
 
 
 def clear_of(cluster: TestCluster) -> ClearEntries:
-    return ClearEntries("users", [partition_of(cluster)], 7)
+    """Return a request that is its caller's oldest operation in progress."""
+    return ClearEntries("users", [partition_of(cluster)], 7, finished_below=7)
 
 
 def invalidate_of(cluster: TestCluster) -> InvalidateTags:
@@ -1028,6 +1029,25 @@ def test_a_clear_whose_caller_has_given_up_spares_the_callers_later_writes() -> 
         await cluster.sleep(5.0)
 
         assert (7, 7) == (await users.get(keys[-1]), rows.rows.get(keys[-1]))
+
+    run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
+
+
+def test_a_clear_stops_once_its_caller_reports_it_as_finished() -> None:
+    """The caller was cancelled long before the deadline, and has written one of the keys since."""
+    rows = FlakyDeletes(None)
+
+    async def scenario(cluster: TestCluster) -> None:
+        users = cluster.member(0).map("users")
+        await users.set_many(dict.fromkeys("abcd", 5))
+        clearing = asyncio.ensure_future(send(cluster, clear_of(cluster)))
+        await cluster.sleep(0.05)
+
+        await send(cluster, Set("users", 0, encode_key("d"), encode_value(7), NEVER, 9, 9))
+
+        with pytest.raises(IndeterminateError, match="the caller has stopped waiting"):
+            await clearing
+        assert 7 == await users.get("d") == rows.rows["d"]
 
     run_cluster(scenario, size=1, partition_count=1, stores={"users": StoreConfig(store=rows)})
 
