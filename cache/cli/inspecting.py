@@ -23,6 +23,11 @@ if TYPE_CHECKING:
 READY_INTERVAL: Final = 0.2
 """Seconds between two checks of `cache ready --wait`."""
 
+MISSING_DUMP: Final = (
+    "the dump of a stopped host is missing, so its entries are absent and counters can restart;"
+    " start all hosts before you send traffic"
+)
+
 
 @click.command()
 @json_option
@@ -57,23 +62,32 @@ def _number(value: object) -> str:
 @click.option(
     "--for-restart", is_flag=True, help="Also require that the cluster can spare a member or host."
 )
+@click.option(
+    "--for-traffic", is_flag=True, help="Also require that no dump of a stopped host is missing."
+)
 @click.option("--no-data", is_flag=True, help="Accept a host whose processes all have data=false.")
 @target_options
-def ready(wait: float, *, for_restart: bool, no_data: bool, target: Target) -> None:
+def ready(
+    wait: float, *, for_restart: bool, for_traffic: bool, no_data: bool, target: Target
+) -> None:
     """Exit with 0 if this member serves and nothing is left to copy or move, else with 1.
 
     In a rolling restart, wait for this before you stop the next member. With --for-restart, it also checks
     that the quorums can spare one, as `cache members` does. A host is ready only if one of its
-    processes holds data.
+    processes holds data. After a full stop, start all hosts, and then wait with --for-traffic.
     """
-    check = partial(_ready, wait=wait, for_restart=for_restart, no_data=no_data)
+    check = partial(
+        _ready, wait=wait, for_restart=for_restart, for_traffic=for_traffic, no_data=no_data
+    )
     unfinished = observe(target, check)
     say("ready" if not unfinished else f"not ready: {unfinished}")
     if unfinished:
         raise SystemExit(NOT_FOUND)
 
 
-async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: bool) -> str:
+async def _ready(
+    members: Members, wait: float, *, for_restart: bool, for_traffic: bool, no_data: bool
+) -> str:
     """Return a description of the unfinished work, or "" if the member is ready."""
     deadline = time.monotonic() + wait
     while True:
@@ -82,6 +96,8 @@ async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: b
             unfinished = _unfinished(status)
             if not (unfinished or no_data) and status.get("lacks_data"):
                 unfinished = "no member with data serves here; start the workers, or pass --no-data"
+            if for_traffic and not unfinished and await _misses_dump(members, status):
+                unfinished = MISSING_DUMP
             if for_restart and not unfinished:
                 restart = (await members.observer.overview())["restart"]
                 unfinished = "" if restart["safe"] else restart["why"]
@@ -91,24 +107,19 @@ async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: b
             if time.monotonic() >= deadline:
                 raise
             unfinished = "no response"
-        if not unfinished:
-            await _warn_of_missing_dump(members, status)
+        with suppress(CacheError):  # The warning must not fail a probe.
+            if not (unfinished or for_traffic) and await _misses_dump(members, status):
+                warn(MISSING_DUMP)
         if not unfinished or time.monotonic() >= deadline:
             return unfinished
         await asyncio.sleep(READY_INTERVAL)
 
 
-async def _warn_of_missing_dump(members: Members, status: dict[str, Any]) -> None:
-    """Warn if a dump is missing. For a host member, query a worker, because only data members know."""
-    # Any: MessagePack values
+async def _misses_dump(members: Members, status: dict[str, Any]) -> bool:  # Any: MessagePack values
+    """Return whether a dump is missing. For a host member, query a worker, because only data members know."""
     if address := status.get("worker_address"):
-        with suppress(CacheError):  # The warning must not fail a probe.
-            status = await members.inspect(address, "status")
-    if status.get("missing_dump_seconds"):
-        warn(
-            "the dump of a stopped host is missing, so its entries are absent and counters can restart;"
-            " start all hosts before you send traffic"
-        )
+        status = await members.inspect(address, "status")
+    return bool(status.get("missing_dump_seconds"))
 
 
 def _unfinished(status: dict[str, Any]) -> str:  # Any: MessagePack values
