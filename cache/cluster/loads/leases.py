@@ -108,6 +108,9 @@ class Leases:
 
     def __init__(self) -> None:
         self.granted: dict[LeaseKey, Lease] = {}
+        """Only `grant` and `remove` change it."""
+        self._by_map: dict[tuple[int, str], dict[LeaseKey, Lease]] = {}
+        """The same leases by (partition, map), because a removal looks them up for every partition."""
         self.interrupted: dict[bytes, float] = {}
         """For each token whose lease `interrupt_all` has ended: the instant. Its caller must load again."""
         self.expired: dict[bytes, float] = {}
@@ -164,7 +167,15 @@ class Leases:
     def grant(self, key: LeaseKey, lease: Lease) -> None:
         """Grant a lease on a key that has none."""
         assert key not in self.granted, "one lease per key"
-        self.granted[key] = lease
+        self.granted[key] = self._by_map.setdefault(key[:2], {})[key] = lease
+
+    def remove(self, key: LeaseKey) -> Lease:
+        """End a lease without notifying its waiters, and return it."""
+        in_map = self._by_map[key[:2]]
+        del in_map[key]
+        if not in_map:
+            del self._by_map[key[:2]]
+        return self.granted.pop(key)
 
     def take_over(self, key: LeaseKey, wanted: Lease) -> None:
         """Give the lease that a query holds to an attempt, which would otherwise be granted `wanted`.
@@ -194,7 +205,7 @@ class Leases:
 
     def finish(self, key: LeaseKey, turn: int = LOAD_LOST, value: bytes = b"") -> None:
         """End a lease, and pass `turn` and `value` to its waiters. By default they retry."""
-        self.granted.pop(key).notify_waiters(turn, value)
+        self.remove(key).notify_waiters(turn, value)
 
     def release(self, key: LeaseKey, turn: int = LOAD_LOST, value: bytes = b"") -> None:
         """End an attempt that stores nothing, and pass `turn` and `value` to the waiters.
@@ -221,7 +232,7 @@ class Leases:
 
     def outdate_map(self, partition: int, map_name: str, starts: tuple[bytes, ...]) -> None:
         """End a map's leases in one partition whose keys begin with one of `starts`, for a clear."""
-        for key in [k for k in self.granted if k[0] == partition and k[1] == map_name]:
+        for key in list(self._by_map.get((partition, map_name), ())):
             if key[2].startswith(starts):
                 self.finish(key)
 
@@ -230,12 +241,10 @@ class Leases:
 
         Other leases continue and record the tags, because their loaders may still add one of them.
         """
-        if not self.granted:
+        if (in_map := self._by_map.get((partition, map_name))) is None:
             return
         gone = set(tags)
-        for key, lease in list(self.granted.items()):
-            if key[0] != partition or key[1] != map_name:
-                continue
+        for key, lease in list(in_map.items()):
             if gone & lease.tags:
                 self._end_by_invalidation(key)
             else:

@@ -226,7 +226,7 @@ class LoadService:
         if pending is None:
             self.leases.finish(key, LOAD_PRESENT, message.value)
             return Done()
-        del self.leases.granted[key]  # The waiters get the value once the backups have it.
+        self.leases.remove(key)  # The waiters get the value once the backups have it.
         notify = lease.notify_waiters
         pending.watch(
             lambda error: notify(LOAD_BUSY, b"") if error else notify(LOAD_PRESENT, message.value)

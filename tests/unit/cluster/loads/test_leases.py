@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from cache.cluster.loads.leases import (
@@ -175,6 +177,22 @@ def test_a_write_outdates_one_lease_and_a_clear_those_of_its_map(leases: Leases)
     assert leases.held(elsewhere, b"one", TERM) is not None
     assert leases.held(another, b"one", TERM) is not None
     assert len(leases.granted) == 2
+
+
+def test_a_removal_visits_only_the_leases_of_its_partition_and_map(leases: Leases) -> None:
+    """It runs for every partition, so a scan of thousands of leases would stall the member."""
+
+    class Unscanned(dict[LeaseKey, Lease]):
+        __iter__ = items = values = Mock(side_effect=AssertionError)
+
+    leases.grant(OTHER, lease(tags=("red",)))
+    leases.granted = Unscanned(leases.granted)
+
+    leases.invalidate(3, "users", ["red"])
+    assert (True, False) == (KEY in leases.granted, OTHER in leases.granted)
+    leases.outdate_map(3, "users", (b"",))
+    assert not leases.granted
+    assert not leases._by_map
 
 
 def test_an_invalidation_ends_loads_known_to_bear_the_tag() -> None:
