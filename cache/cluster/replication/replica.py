@@ -501,7 +501,7 @@ class PartitionReplica:
 
     def tagged(self, map_name: str, tags: AbstractSet[str], now: float) -> list[bytes]:
         """Return the live keys of a map whose values have one of these tags, sorted."""
-        keys = []
+        keys = []  # A comprehension costs a call before Python 3.12, and most partitions have few keys.
         for key, entry in self._maps.get(map_name, {}).items():
             if entry.value is not None and now < entry.expires_at and has_tag(entry.value, tags):
                 keys.append(key)

@@ -19,6 +19,7 @@ from cache.cluster.replication.entries import (
 )
 from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
+from cache.codec import encode_value, with_tags
 
 LIFETIME = 100.0
 
@@ -194,3 +195,16 @@ def test_what_is_the_librarys_own_makes_no_room() -> None:
     copy.apply("users", b"k", _entry(9, 1))
 
     assert (9, "users") == copy.oldest(None, ())
+
+
+def test_the_tagged_keys_are_live_and_sorted() -> None:
+    copy = replica()
+    for key, tag, expires_at in (
+        (b"d", "red", 9.0),
+        (b"c", "red", 5.0),
+        (b"b", "blue", 9.0),
+        (b"a", "red", math.inf),
+    ):
+        copy.apply("m", key, Entry(with_tags(encode_value(1), [tag]), 1, 1, expires_at))
+
+    assert [b"a", b"d"] == copy.tagged("m", {"red"}, now=5.0)
