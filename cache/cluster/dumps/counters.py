@@ -79,8 +79,8 @@ class CounterGuard:
     def inherited_ids(self, *, is_long_run: bool) -> tuple[str, ...]:
         """Return the former ids that this member's dump passes on to the next container.
 
-        The dump omits them after a run of `tombstone_lifetime`, unless a guard still waits. A host may get
-        such an id again with another volume, and this folder would then stand for its missing dump.
+        The dump omits them after a run of `tombstone_lifetime`, unless a partition is still guarded. A host
+        may get such an id again with another volume, and this folder would then stand for its missing dump.
         """
         return (
             () if is_long_run and not self.guarded.partitions else tuple(sorted(self._former_ids))
@@ -130,7 +130,7 @@ class CounterGuard:
     ) -> None:
         """Record the `folder_id` of a member, and discard those of the members that are no longer known.
 
-        The folder here stops counting `folder` as a former id when it first sees that member.
+        The first report of a member also removes its `folder` from this member's former ids.
         """
         if member not in self._folder_of:
             self._folder_of = {one: its for one, its in self._folder_of.items() if is_known(one)}

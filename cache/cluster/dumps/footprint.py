@@ -59,7 +59,7 @@ class Footprint(msgspec.Struct, frozen=True, array_like=True):
         That happens to the first worker of a host, because the replicas of a partition span the hosts.
         A member that is no fuller than before does not count, because the hosts may always be unequal.
         """
-        held = _replica_counts(table)
+        held = _holder_counts(table)
         most = max(held.values(), default=0)
         is_uneven = _exceeds_average(most, held)
         return is_uneven and most > self.replicas_max and most * self.fill(config) > len(table.rows)
@@ -87,12 +87,12 @@ def is_crowded(member: MemberId, table: Table, fill: float) -> bool:
 
     `NEARLY_FULL` leaves room, because partitions differ in size and a serving cluster takes new writes.
     """
-    held = _replica_counts(table)
+    held = _holder_counts(table)
     count = held[member]
     return _exceeds_average(count, held) and count * fill > NEARLY_FULL * len(table.rows)
 
 
-def _replica_counts(table: Table) -> Counter[MemberId]:
+def _holder_counts(table: Table) -> Counter[MemberId]:
     return Counter(holder for row in table.rows for holder in row.holders)
 
 
