@@ -78,8 +78,8 @@ class ReplicationService:
     """Whether this member loads dumps, which can bring the writes of a substitute that has stopped."""
     late_dumps_until = -math.inf
     """The instant until which an absent key may still arrive in the dump of a host that starts late."""
-    on_left_alone: Callable[[Ownership, Table], None]
-    """Called with the old table before a partition loses a last backup that may still run; see `HeldRows`."""
+    on_left_alone: Callable[[Ownership], None]
+    """Called before a partition loses a last backup that may still run. `HeldRows` sets this."""
     fence: Callable[[Ownership, int], None]
     """Ends an epoch of this owner. `Handover` sets this to its `fence`."""
 
@@ -560,7 +560,7 @@ class ReplicationService:
                         self._begin_epoch(ownership, old, new)
                     elif ownership.frozen and is_doubtful:  # The handover may have taken place.
                         self._compare_after_release(ownership, new)
-                    self._before_dropping_backups(ownership, old, row)
+                    self._before_dropping_backups(ownership, row)
                     ownership.update(row)
             elif ownership is not None:
                 del self.owned[partition]
@@ -574,7 +574,7 @@ class ReplicationService:
             if owned[partition].settling is None:  # Otherwise `Settler` calls it.
                 self.on_taken_over(owned[partition])
 
-    def _before_dropping_backups(self, ownership: Ownership, old: Table, row: Row) -> None:
+    def _before_dropping_backups(self, ownership: Ownership, row: Row) -> None:
         """Protect the pending writes if a backup that `row` drops may have replaced this member."""
         if self.uses_dumps and self.stalled and _drops_awaited_backup(ownership, row):
             self.fence(ownership, row.epoch + 1)
@@ -582,7 +582,7 @@ class ReplicationService:
         if len(row.replicas) == 1 and any(map(self.partitions.may_be_cut_off, backups)):
             self._left_alone_at = self.clock.monotonic()
             if self.config.stores:
-                self.on_left_alone(ownership, old)
+                self.on_left_alone(ownership)
 
     def has_seen_failure(self, since: float) -> bool:
         """Return whether this member has stalled, seen a failure or lost a last backup after an instant."""

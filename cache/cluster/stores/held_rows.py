@@ -13,18 +13,17 @@ that waits for a held delete.
 A hold outlasts the call's timeout, because the row would otherwise overwrite the other side's later writes.
 It ends `MERGE_SECONDS` after the backup's return, or at a stop in that time. The other side may have
 acknowledged the same write. A slow backup may stay a member, so its return to the partition counts, too.
-So does a new member at its address, because a restarted backup has a new id.
 A listed backup may still be cut off, because an owner below the member quorum gets no new table.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from cache.cluster.config.maps import INTENTS, QUEUE
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.differences import Key
 from cache.cluster.replication.entries import Entry
@@ -44,7 +43,7 @@ class HeldRow:
     version: tuple[int, int]
     replaced: Entry | None
     """The confirmed queue entry that the write has replaced, until the store has it."""
-    backups: Mapping[MemberId, Address]
+    backups: Sequence[MemberId]
     until: float
     has_merged: bool = False
 
@@ -62,9 +61,8 @@ class HeldRows:
     def __bool__(self) -> bool:
         return bool(self._holds)
 
-    def _hold(self, ownership: Ownership, old: Table) -> None:
-        now, lost = self._now(), ownership.row.replicas[1:]
-        backups = {member: address for member, address in old.addresses.items() if member in lost}
+    def _hold(self, ownership: Ownership) -> None:
+        now, backups = self._now(), ownership.row.replicas[1:]
         self._holds = {key: hold for key, hold in self._holds.items() if hold.until > now}
         until = now + self._lifetime
         confirmed: dict[Key, Entry | None] = {}
@@ -80,8 +78,7 @@ class HeldRows:
 
     def _on_table(self, old: Table, new: Table) -> None:
         for hold in self._holds.values():
-            partition = hold.ownership.partition
-            if any(_has_returned(*one, partition, old, new) for one in hold.backups.items()):
+            if any(_has_returned(one, hold.ownership.partition, old, new) for one in hold.backups):
                 hold.until, hold.has_merged = min(hold.until, self._now() + MERGE_SECONDS), True
 
     def find(self, ownership: Ownership, name: str, key: bytes) -> HeldRow | None:
@@ -117,14 +114,10 @@ class HeldRows:
         return sum(key[0] == name and hold.until > now for key, hold in self._holds.items())
 
 
-def _has_returned(
-    backup: MemberId, address: Address, partition: int, old: Table, new: Table
-) -> bool:
-    """Return whether `new` adds a backup to the cluster or to its partition, or lists its successor."""
-    if backup not in new.addresses:
-        return address in new.addresses.values()
+def _has_returned(backup: MemberId, partition: int, old: Table, new: Table) -> bool:
+    """Return whether the table `new` adds a backup to the cluster, or to the replicas of its partition."""
     if backup not in old.addresses:
-        return True
+        return backup in new.addresses
     return backup in new.rows[partition].replicas and backup not in old.rows[partition].replicas
 
 

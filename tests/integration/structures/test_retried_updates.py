@@ -414,28 +414,30 @@ def test_a_hold_ends_if_its_slow_backup_stays_a_member(write: Mode, is_back: boo
     run_cluster(scenario, **rows.settings(write), gossip=SLOW_PROBES)
 
 
-def test_a_hold_ends_after_its_backup_has_restarted(write: Mode) -> None:
-    """The caller dies, so no retry arrives. The backup returns as a new member at the same address."""
-    rows = Rows()
+def test_a_restart_of_the_backup_ends_no_hold(write: Mode) -> None:
+    """The backup has stored the retry and a later sum. Its successor brings neither."""
+    rows = Rows(compares=False)
 
     async def scenario(cluster: TestCluster) -> None:
-        owner, backup, other = _roles(cluster)
-        users = await _store_then_pause(cluster, other, backup)
-        setting = asyncio.ensure_future(users.set("ada", 2))
-        await cluster.sleep(0.1)
-        await cluster.kill(other)
-        await asyncio.gather(setting, cluster.sleep(10.0), return_exceptions=True)
-        assert (write == "behind") == (await cluster.member(owner).inspect("stats"))["stores.held"]
+        owner, backup = replicas_of_first(cluster)
+        users = cluster.member(backup).map("users")
+        await users.set("ada", 100)
+        await cluster.sleep(1.0)
+        cluster.cut(owner, backup)
+        counting = asyncio.ensure_future(users.incr("ada"))
+        await cluster.sleep(0.05)
+        cluster.isolate(owner)
+        assert (101, 102) == (await counting, await users.incr("ada"))
+        await cluster.sleep(10.0)
 
         await cluster.kill(backup)
+        cluster.heal()
         await cluster.restart(backup)
-        await cluster.sleep(MERGE_SECONDS - 10.0)
-        assert 1 == rows.rows["ada"]
-        await cluster.sleep(30.0)
+        await cluster.sleep(3 * MERGE_SECONDS)
 
-        assert 2 == rows.rows["ada"]
+        assert 102 == rows.rows["ada"]
 
-    run_cluster(scenario, **rows.settings(write))
+    run_cluster(scenario, **rows.settings(write, size=2))
 
 
 @pytest.mark.parametrize("call", ["clear", "set_many"])
