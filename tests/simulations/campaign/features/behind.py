@@ -8,6 +8,7 @@
 * A member that reported a complete leave has no unflushed writes.
 
 After the faults, the queues soon empty, except for held writes, which take `MERGE_SECONDS` longer.
+A hold whose backup has not returned takes `tombstone_lifetime`.
 The store then equals the map. Each key has its last acknowledged value or one with an unknown outcome.
 A store that ignores versions must match only in runs without stall or split.
 In the other runs, an old write may restore a deleted row of such a store, and a read then loads it.
@@ -22,6 +23,7 @@ from itertools import pairwise
 from random import Random
 from typing import Any, Final
 
+from cache.cluster import Node
 from cache.cluster.config import StoreConfig
 from cache.cluster.stores.held_rows import MERGE_SECONDS
 from cache.errors import CacheError
@@ -30,6 +32,7 @@ from cache.testing.cluster import TestCluster
 from cache.testing.history import Operation, Outcome
 from cache.testing.sim.world import ProcessKilledError
 from cache.testing.store import RecordingStore
+from tests.integration.inside import node_of
 from tests.simulations.campaign.checkers import check_reads
 from tests.simulations.campaign.clients import place_of
 from tests.simulations.campaign.features.base import Act, Feature, Violations, tally
@@ -227,6 +230,10 @@ class Behind(Feature):
             return not any((await self._gauges("stores.queued")).values())
 
         await self.cluster.eventually(is_flushed, within=EMPTY_BOUND, what="flushed queues")
+        nodes = [node_of(self.cluster, member.index) for member in self.cluster.members]
+        if any(map(_holds_for_absent_backup, nodes)):
+            # The margin lets the load's tombstones expire, too. Replicas sweep them at different instants.
+            await self.cluster.sleep(nodes[0].config.tombstone_lifetime + EMPTY_BOUND)
         bound = EMPTY_BOUND + MERGE_SECONDS
         await self.cluster.eventually(is_empty, within=bound, what="empty queues")
         finals: dict[str, Any] = {}  # Any: values of the map
@@ -244,6 +251,14 @@ class Behind(Feature):
         if is_ordered:
             violations += check_rows(finals, self.database.rows)
         return violations + check_brought(self.database.brought, history)
+
+
+def _holds_for_absent_backup(node: Node) -> bool:
+    """Return whether a member holds a write whose backup has returned to neither cluster nor partition."""
+    return any(
+        not hold.has_merged and set(hold.backups).isdisjoint(hold.ownership.row.replicas)
+        for hold in node._services.map_owner.stores.held._holds.values()
+    )
 
 
 def _keys_of(writer: int) -> list[str]:
