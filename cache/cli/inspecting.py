@@ -19,6 +19,7 @@ from cache.errors import CacheError, ClosedError, IndeterminateError, Unavailabl
 if TYPE_CHECKING:
     from cache.cli.members import Members
     from cache.cluster.client.member import RemoteMember
+    from cache.cluster.monitoring.views import Picture
 
 READY_INTERVAL: Final = 0.2
 """Seconds between two checks of `cache ready --wait`."""
@@ -63,7 +64,7 @@ def _number(value: object) -> str:
     "--for-restart", is_flag=True, help="Also require that the cluster can spare a member or host."
 )
 @click.option(
-    "--for-traffic", is_flag=True, help="Also require that no dump of a stopped host is missing."
+    "--for-traffic", is_flag=True, help="Also require that no member awaits a stopped host's dump."
 )
 @click.option("--no-data", is_flag=True, help="Accept a host whose processes all have data=false.")
 @target_options
@@ -96,8 +97,8 @@ async def _ready(
             unfinished = _unfinished(status)
             if not (unfinished or no_data) and status.get("lacks_data"):
                 unfinished = "no member with data serves here; start the workers, or pass --no-data"
-            if for_traffic and not unfinished and await _misses_dump(members, status):
-                unfinished = MISSING_DUMP
+            if for_traffic and not unfinished:
+                unfinished = _unfinished_start(await members.observer.picture())
             if for_restart and not unfinished:
                 restart = (await members.observer.overview())["restart"]
                 unfinished = "" if restart["safe"] else restart["why"]
@@ -107,19 +108,30 @@ async def _ready(
             if time.monotonic() >= deadline:
                 raise
             unfinished = "no response"
-        with suppress(CacheError):  # The warning must not fail a probe.
-            if not (unfinished or for_traffic) and await _misses_dump(members, status):
-                warn(MISSING_DUMP)
+        if not (unfinished or for_traffic):
+            await _warn_of_missing_dump(members, status)
         if not unfinished or time.monotonic() >= deadline:
             return unfinished
         await asyncio.sleep(READY_INTERVAL)
 
 
-async def _misses_dump(members: Members, status: dict[str, Any]) -> bool:  # Any: MessagePack values
-    """Return whether a dump is missing. For a host member, query a worker, because only data members know."""
+async def _warn_of_missing_dump(members: Members, status: dict[str, Any]) -> None:
+    """Warn if a dump is missing. For a host member, query a worker, because only data members know."""
+    # Any: MessagePack values
     if address := status.get("worker_address"):
-        status = await members.inspect(address, "status")
-    return bool(status.get("missing_dump_seconds"))
+        with suppress(CacheError):  # The warning must not fail a probe.
+            status = await members.inspect(address, "status")
+    if status.get("missing_dump_seconds"):
+        warn(MISSING_DUMP)
+
+
+def _unfinished_start(picture: Picture) -> str:
+    """Return why the cluster may lack a dump, or "". Any data member can be the only one that knows."""
+    if any(one.get("missing_dump_seconds") for one in picture.samples.values()):
+        return MISSING_DUMP
+    holders = (one for one in picture.view["members"] if one["holds_data"])
+    silent = [one["name"] for one in holders if one["id"] not in picture.samples]
+    return f"no response from {', '.join(silent)}" if silent else ""
 
 
 def _unfinished(status: dict[str, Any]) -> str:  # Any: MessagePack values

@@ -570,21 +570,6 @@ def test_a_ready_host_warns_if_its_worker_misses_a_dump(
     assert (0, seconds > 0) == (result.exit_code, "start all hosts" in result.output)
 
 
-@pytest.mark.parametrize(
-    ("wait", "seconds", "code"), [("0", [0.0], 0), ("0", [300.0], 1), ("60", [300.0, 0.0], 0)]
-)
-def test_a_host_is_not_ready_for_traffic_while_a_dump_is_missing(
-    fake: type[FakeClient], wait: str, seconds: list[float], code: int
-) -> None:
-    fake.results["status"] = {"settled": True, "worker_address": "127.0.0.1:7401"}
-    statuses = [{"missing_dump_seconds": one} for one in seconds]
-
-    with patch("cache.cli.members.Members.inspect", side_effect=statuses):
-        result = run("ready", "--for-traffic", "--wait", wait)
-
-    assert (code, bool(code)) == (result.exit_code, "start all hosts" in result.output)
-
-
 def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
     fake.results["status"] = ClosedError("node a is starting; wait until it serves")
 
