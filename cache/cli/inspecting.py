@@ -19,15 +19,9 @@ from cache.errors import CacheError, ClosedError, IndeterminateError, Unavailabl
 if TYPE_CHECKING:
     from cache.cli.members import Members
     from cache.cluster.client.member import RemoteMember
-    from cache.cluster.monitoring.views import Picture
 
 READY_INTERVAL: Final = 0.2
 """Seconds between two checks of `cache ready --wait`."""
-
-MISSING_DUMP: Final = (
-    "the dump of a stopped host is missing, so its entries are absent and counters can restart;"
-    " start all hosts before you send traffic"
-)
 
 
 @click.command()
@@ -63,32 +57,23 @@ def _number(value: object) -> str:
 @click.option(
     "--for-restart", is_flag=True, help="Also require that the cluster can spare a member or host."
 )
-@click.option(
-    "--for-traffic", is_flag=True, help="Also require that no member awaits a stopped host's dump."
-)
 @click.option("--no-data", is_flag=True, help="Accept a host whose processes all have data=false.")
 @target_options
-def ready(
-    wait: float, *, for_restart: bool, for_traffic: bool, no_data: bool, target: Target
-) -> None:
+def ready(wait: float, *, for_restart: bool, no_data: bool, target: Target) -> None:
     """Exit with 0 if this member serves and nothing is left to copy or move, else with 1.
 
     In a rolling restart, wait for this before you stop the next member. With --for-restart, it also checks
     that the quorums can spare one, as `cache members` does. A host is ready only if one of its
-    processes holds data. After a full stop, start all hosts, and then wait with --for-traffic.
+    processes holds data.
     """
-    check = partial(
-        _ready, wait=wait, for_restart=for_restart, for_traffic=for_traffic, no_data=no_data
-    )
+    check = partial(_ready, wait=wait, for_restart=for_restart, no_data=no_data)
     unfinished = observe(target, check)
     say("ready" if not unfinished else f"not ready: {unfinished}")
     if unfinished:
         raise SystemExit(NOT_FOUND)
 
 
-async def _ready(
-    members: Members, wait: float, *, for_restart: bool, for_traffic: bool, no_data: bool
-) -> str:
+async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: bool) -> str:
     """Return a description of the unfinished work, or "" if the member is ready."""
     deadline = time.monotonic() + wait
     while True:
@@ -97,8 +82,6 @@ async def _ready(
             unfinished = _unfinished(status)
             if not (unfinished or no_data) and status.get("lacks_data"):
                 unfinished = "no member with data serves here; start the workers, or pass --no-data"
-            if for_traffic and not unfinished:
-                unfinished = _unfinished_start(await members.observer.picture())
             if for_restart and not unfinished:
                 restart = (await members.observer.overview())["restart"]
                 unfinished = "" if restart["safe"] else restart["why"]
@@ -108,7 +91,7 @@ async def _ready(
             if time.monotonic() >= deadline:
                 raise
             unfinished = "no response"
-        if not (unfinished or for_traffic):
+        if not unfinished:
             await _warn_of_missing_dump(members, status)
         if not unfinished or time.monotonic() >= deadline:
             return unfinished
@@ -122,16 +105,10 @@ async def _warn_of_missing_dump(members: Members, status: dict[str, Any]) -> Non
         with suppress(CacheError):  # The warning must not fail a probe.
             status = await members.inspect(address, "status")
     if status.get("missing_dump_seconds"):
-        warn(MISSING_DUMP)
-
-
-def _unfinished_start(picture: Picture) -> str:
-    """Return why the cluster may lack a dump, or "". Any data member can be the only one that knows."""
-    if any(one.get("missing_dump_seconds") for one in picture.samples.values()):
-        return MISSING_DUMP
-    holders = (one for one in picture.view["members"] if one["holds_data"])
-    silent = [one["name"] for one in holders if one["id"] not in picture.samples]
-    return f"no response from {', '.join(silent)}" if silent else ""
+        warn(
+            "the dump of a stopped host is missing, so its entries are absent and counters can restart;"
+            " start all hosts before you send traffic"
+        )
 
 
 def _unfinished(status: dict[str, Any]) -> str:  # Any: MessagePack values

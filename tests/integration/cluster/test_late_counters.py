@@ -10,11 +10,10 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, Literal
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import patch
 
 import pytest
 
-from cache.cli.inspecting import MISSING_DUMP, _ready
 from cache.cluster import Node, StoreConfig
 from cache.cluster.dumps.file import dumps_in, open_locked
 from cache.cluster.dumps.folder import Dump
@@ -22,7 +21,6 @@ from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import FetchProgress
 from cache.cluster.hlc import COUNTER_BITS, loaded_above
 from cache.cluster.ids import PROCESS_TAG, Address
-from cache.cluster.monitoring.observer import Observer
 from cache.cluster.owner.builtin import ADD_FLOAT, INCREMENTS
 from cache.cluster.resp.processors import PROCESSORS
 from cache.cluster.transport.rpc import RpcEndpoint
@@ -68,40 +66,6 @@ def test_no_counter_restarts_before_the_last_host(tmp_path: Path, delta: float) 
         assert [100 + delta] * len(KEYS) == [await shop.incr(key, delta) for key in KEYS]
         await cluster.sleep(2.0)
         assert {1} == {await shop.incr(f"new {key}") for key in KEYS}
-
-    _run(scenario, tmp_path)
-
-
-@pytest.mark.parametrize("has_data", [False, True])
-def test_no_member_is_ready_for_traffic_before_the_last_host(
-    tmp_path: Path, has_data: bool
-) -> None:
-    """The queried member has no dump folder, so only the others know of the missing dump."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        queried = await cluster.add_member(data=has_data)
-        silent: set[Address] = set()
-
-        async def inspect(address: Address, what: str) -> object:
-            if address in silent:
-                raise UnavailableError("frozen")
-            return await next(one for one in cluster.members if one.address == address).inspect(
-                what
-            )
-
-        async def unfinished() -> str:
-            await cluster.sleep(5.0)
-            observer = Observer(inspect, lambda: [queried.address])
-            members = Mock(first=AsyncMock(return_value=queried), observer=observer)
-            return await _ready(members, 0.0, for_restart=False, for_traffic=True, no_data=False)
-
-        assert MISSING_DUMP == await unfinished()
-        silent.add(cluster.member(0).address)
-        assert "no response from m0" == await unfinished()
-        silent.clear()
-        for index in (1, 2):
-            await cluster.restart(index)
-        assert "" == await unfinished()
 
     _run(scenario, tmp_path)
 
