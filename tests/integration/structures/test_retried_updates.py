@@ -415,7 +415,11 @@ def test_a_hold_ends_if_its_slow_backup_stays_a_member(write: Mode, is_back: boo
 
 
 def test_a_restart_of_the_backup_ends_no_hold(write: Mode) -> None:
-    """The backup has stored the retry and a later sum. Its successor brings neither."""
+    """The backup has stored the retry and a later sum. Its successor brings neither.
+
+    Write-through abandons the held write. Write-behind stores it after `tombstone_lifetime`, and thus
+    overwrites the row of a store without versions; docs/guarantees.md states that limit.
+    """
     rows = Rows(compares=False)
 
     async def scenario(cluster: TestCluster) -> None:
