@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from itertools import permutations
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from cache.cluster.replication.messages import CopyEntries, FetchBuckets, FetchEntries
+from cache.cluster.replication.repair import OFFER_INTERVAL, Repair
 from cache.cluster.replication.transit import TRANSIT_MAX
 from cache.testing import TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import node_of, replicas_of_first
 
 KEYS = [f"key-{n}" for n in range(50)]
 TTL = 60.0
@@ -229,27 +230,31 @@ def test_a_former_owner_corrects_the_writes_that_it_has_replicated_late(size: in
     run_cluster(scenario, world="simulated", size=size, partition_count=1)
 
 
+async def _replicate_late_and_split(cluster: TestCluster) -> float:
+    """Let a write reach the last replica late, replace its owner, and heal; return the time of the write."""
+    owner, _, late = replicas_of_first(cluster)
+    await cluster.pause(late)
+    written_at = cluster.now()
+    writing = asyncio.ensure_future(cluster.member(owner).map("users").set(KEYS[0], 1, ttl=TTL))
+    await cluster.sleep(0.8)
+    cluster.isolate(owner)
+    await cluster.resume(late)
+    await asyncio.gather(writing, cluster.sleep(5.0))
+
+    cluster.heal()
+    await cluster.wait_for_convergence()
+    await cluster.sleep(2.0)
+    return written_at
+
+
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.sim
 def test_the_next_owner_corrects_a_backup_that_the_former_owner_has_reached_late(seed: int) -> None:
     """The next owner has received the write in time, so its own entry does not change."""
 
     async def scenario(cluster: TestCluster) -> None:
-        indexes = {one.id: one.index for one in cluster.members}
-        owner, heir, late = map(
-            indexes.__getitem__, node_of(cluster, 0).partition_table().rows[0].replicas
-        )
-        await cluster.pause(late)
-        written_at = cluster.now()
-        writing = asyncio.ensure_future(cluster.member(owner).map("users").set(KEYS[0], 1, ttl=TTL))
-        await cluster.sleep(0.8)
-        cluster.isolate(owner)
-        await cluster.resume(late)
-        await asyncio.gather(writing, cluster.sleep(5.0))
-
-        cluster.heal()
-        await cluster.wait_for_convergence()
-        await cluster.sleep(2.0)
+        owner, heir, late = replicas_of_first(cluster)
+        written_at = await _replicate_late_and_split(cluster)
 
         for index in (owner, heir):
             await cluster.remove_member(index)
@@ -257,6 +262,21 @@ def test_the_next_owner_corrects_a_backup_that_the_former_owner_has_reached_late
         assert latest == pytest.approx(written_at + TTL, abs=0.1)
 
     run_cluster(scenario, world="simulated", seed=seed, size=3, partition_count=1, replica_count=3)
+
+
+@cluster_test("simulated", size=3, partition_count=1, replica_count=3, anti_entropy_interval=600.0)
+async def test_a_correction_starts_a_repair_of_its_own(cluster: TestCluster) -> None:
+    """It arrives after the repairs of the merge. No later migration or periodic repair passes it on."""
+    owner, heir, late = replicas_of_first(cluster)
+    with patch.object(Repair, "_hand_on_late_ttls", AsyncMock()):
+        written_at = await _replicate_late_and_split(cluster)
+    await cluster.sleep(2 * OFFER_INTERVAL)
+
+    await asyncio.gather(cluster.kill(owner), cluster.kill(heir))
+    await cluster.wait_for_convergence()
+
+    _, latest = await _ends(cluster, late)
+    assert latest == pytest.approx(written_at + TTL, abs=0.1)
 
 
 @cluster_test("simulated", size=3, partition_count=12)
