@@ -573,6 +573,46 @@ def test_a_late_host_does_not_wait_until_its_dumps_expire(
 
 
 @pytest.mark.sim
+def test_a_dump_that_the_cluster_does_not_expect_delays_no_start(tmp_path: Path) -> None:
+    """The cluster has started with an empty folder and without peers, so the joining host is not late."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        await _stop_hosts_in_turn(cluster, tmp_path)
+        shutil.rmtree(tmp_path / "a")
+        await cluster.restart(0, peers=[])
+        peers = [cluster.member(0).address]
+        await _start_workers(cluster, range(1, 4), peers)
+        began_at = cluster.now()
+
+        await cluster.restart(4, peers=peers, join_timeout=30.0)
+
+        assert cluster.now() - began_at < 1.0
+        assert await cluster.member(0).map("m").size()
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM)
+
+
+@pytest.mark.sim
+def test_a_late_host_does_not_wait_for_room_while_calls_wait_for_its_dumps(tmp_path: Path) -> None:
+    """Three members cannot hold the dumps. One of them dies with its partitions, which begins a hold."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        peers = await _stop_hosts_in_turn(cluster, tmp_path, 700)
+        await _start_workers(cluster, range(2), peers)
+        starting = asyncio.ensure_future(cluster.restart(4, join_timeout=60.0))
+        await cluster.sleep(2.0)
+        assert not starting.done()
+
+        await cluster.kill(1)
+        await cluster.sleep(10.0)
+
+        assert starting.done()
+        assert await (await starting).map("m").size()
+
+    run_cluster(scenario, size=0, partition_count=64, limits=ROOM, replica_count=1)
+
+
+@pytest.mark.sim
 def test_a_late_worker_that_is_closed_during_its_wait_leaves_gracefully(tmp_path: Path) -> None:
     """It already has replicas of the new writes."""
 
