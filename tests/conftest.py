@@ -1,4 +1,4 @@
-"""Shared test set-up: Hypothesis settings, and markers that depend on a test's folder.
+"""Shared test set-up: Hypothesis settings, and markers that depend on a test's file.
 
 Tests create their own nodes, clocks and networks.
 """
@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from tests.documented_names import is_documented
 from tests.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 from tests.twins import side  # noqa: F401  # a fixture for all tests
 
@@ -38,12 +39,22 @@ def _logging_is_enabled() -> None:
     logging.disable(logging.NOTSET)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Register the marker that no test states itself."""
+    config.addinivalue_line(
+        "markers", "documented: its file imports only documented names of cache"
+    )
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark tests by their folder, and skip Redis tests if redis-server is missing."""
+    """Mark tests by their folder and their imports, and skip Redis tests if redis-server is missing."""
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
     redis_is_missing = shutil.which("redis-server") is None
+    documented = set(filter(is_documented, {item.path for item in items}))
     for item in items:
+        if item.path in documented:
+            item.add_marker(pytest.mark.documented)
         if INTEGRATION in item.path.parents:
             item.add_marker(pytest.mark.cluster)
             if not item.get_closest_marker("sim") and not item.get_closest_marker("smoke"):
