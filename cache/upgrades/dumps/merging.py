@@ -1,0 +1,202 @@
+"""Chooses the valid dumps of a host, and merges them one partition at a time.
+
+A key is in the dumps of its owner and its backups, and perhaps in older ones. Its highest version wins, even
+if that is a tombstone or has expired.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from itertools import chain, repeat
+from pathlib import Path
+from typing import BinaryIO, Final, TypeVar
+
+from xxhash import xxh3_64_intdigest
+
+from cache.clock import SystemClock
+from cache.logs import GuardedLogger
+from cache.upgrades.dumps.records import (
+    NEVER,
+    Block,
+    End,
+    Evicted,
+    Evictions,
+    Header,
+    open_dump,
+    read_record,
+)
+from cache.upgrades.dumps.rows import HIDDEN, Maps, Row, stored_in
+from cache.upgrades.dumps.stored import Stored
+
+logger = GuardedLogger(__name__)
+
+T = TypeVar("T")
+
+DRIFT_MAX: Final = 100 * 365 * 86_400.0
+"""Seconds that a version may be ahead of the clock. One further ahead is corrupt, and would beat all."""
+
+
+def read_dumps(
+    paths: Iterable[Path], lifetime: float, *, max_idle: Callable[[str], float] = lambda _: math.inf
+) -> Iterator[Stored]:
+    """Yield what the dumps of one host hold, each thing once. Only one partition is in memory at a time.
+
+    A dump that cannot be used, or only in part, causes one warning.
+
+    Args:
+        paths: the result of `find_dumps`.
+        lifetime: the age in seconds above which a dump is not read.
+        max_idle: returns the `max_idle` of a map in seconds. The age of a dump counts as idle time.
+    """
+    with ExitStack() as files:
+        opened = (_open(path, lifetime, files) for path in paths)
+        dumps = _consistent([dump for dump in opened if dump is not None])
+        for dump in dumps:
+            _index(dump)
+        for partition in sorted({partition for dump in dumps for partition in dump.offsets}):
+            yield from stored_in(_merged(dumps, partition, max_idle), SystemClock.monotonic())
+
+
+def last_version(paths: Iterable[Path]) -> int:
+    """Return the highest version or fencing token that the writers of the dumps had issued, or 0.
+
+    Later ones must exceed it, also if the clock was set back, or the dumps are too old to be read.
+    """
+    versions = [0]
+    for file in filter(None, map(open_dump, paths)):
+        with file:
+            if isinstance(header := read_record(file), Header) and _is_plausible(header.version):
+                versions.append(header.version)
+    return max(versions)
+
+
+@dataclass(slots=True)
+class _Dump:
+    path: Path
+    file: BinaryIO
+    header: Header
+    written_at: float
+    """On this process's monotonic clock."""
+    offsets: dict[int, list[int]] = field(default_factory=dict)
+    """The records of each partition."""
+
+
+def _open(path: Path, lifetime: float, files: ExitStack) -> _Dump | None:
+    if (file := open_dump(path)) is None:
+        logger.warning(
+            "dumps.ignored path=%s: not loaded, because it is no dump of this user", path
+        )
+        return None
+    files.enter_context(file)
+    if not isinstance(header := read_record(file), Header):
+        _warn_torn(path, 0)
+        return None
+    if (age := header.age()) > lifetime:
+        logger.warning(
+            "dumps.too_old path=%s age=%.0f dump_lifetime=%.0f: not loaded, so its entries are lost."
+            " If the age is wrong, check the host's clock",
+            *(path, age, lifetime),
+        )
+        return None
+    return _Dump(path, file, header, SystemClock.monotonic() - age)
+
+
+def _consistent(dumps: list[_Dump]) -> list[_Dump]:
+    """Return the dumps that belong with the latest one, which must have the tombstones for their keys."""
+    if not dumps:
+        return []
+    latest = max(dumps, key=lambda dump: dump.written_at)
+    settings = latest.header.cluster, latest.header.partition_count
+    valid = []
+    for dump in dumps:
+        header = dump.header
+        stalled = 0.0 if header.may_be_outlived else header.stalled_seconds
+        if (header.cluster, header.partition_count) != settings:
+            logger.warning(
+                "dumps.ignored path=%s: not loaded, because the later dump %s has another cluster_name or"
+                " partition_count",
+                *(dump.path, latest.path),
+            )
+        elif dump.written_at - stalled < latest.written_at - latest.header.remembered:
+            logger.warning(
+                "dumps.outlived path=%s: not loaded, because it may have keys that were deleted later",
+                dump.path,
+            )
+        else:
+            valid.append(dump)
+    return valid
+
+
+def _index(dump: _Dump) -> None:
+    """Note where the records of each partition are, up to the first damaged one."""
+    while True:
+        offset = dump.file.tell()
+        record = read_record(dump.file)
+        if isinstance(record, End):
+            return
+        if not isinstance(record, Block | Evicted):
+            _warn_torn(dump.path, offset)
+            return
+        dump.offsets.setdefault(record.partition, []).append(offset)
+
+
+def _warn_torn(path: Path, intact_bytes: int) -> None:
+    logger.warning(
+        "dumps.torn path=%s: its writer was killed, or it is damaged. The entries after byte %d are lost,"
+        " unless another dump has them",
+        *(path, intact_bytes),
+    )
+
+
+def _merged(dumps: list[_Dump], partition: int, max_idle: Callable[[str], float]) -> Maps:
+    maps: Maps = {}
+    evicted: list[Evictions] = []
+    for dump in dumps:
+        for offset in dump.offsets.get(partition, ()):
+            dump.file.seek(offset)
+            record = read_record(dump.file)
+            if isinstance(record, Evicted):
+                evicted.append(record.evictions)
+            elif isinstance(record, Block) and _is_plausible(max(record.versions, default=0)):
+                _merge(maps, record, dump.written_at, max_idle)
+    for evictions in evicted:
+        if not evictions.map.startswith(HIDDEN) and _is_plausible(evictions.version):
+            _evict(maps.get(evictions.map, {}), evictions)
+    return maps
+
+
+def _merge(maps: Maps, block: Block, written_at: float, max_idle: Callable[[str], float]) -> None:
+    age = SystemClock.monotonic() - written_at
+    idle = {name for name in block.maps if not name.startswith(HIDDEN) and age >= max_idle(name)}
+    names = chain.from_iterable(map(repeat, block.maps, block.counts))
+    columns = block.keys, block.values, block.versions, _each(block.origins), _each(block.ttls)
+    for name, key, value, version, origin, ttl in zip(names, *columns, strict=False):
+        if name in idle and value is not None:
+            row = Row(version, origin - 1, None, 0.0)  # The same version in a later dump stays.
+        else:
+            row = Row(version, origin, value, math.inf if ttl == NEVER else written_at + ttl)
+        rows = maps.setdefault(name, {})
+        if (held := rows.get(key)) is None or row.replaces(held):
+            rows[key] = row
+
+
+def _each(column: list[T]) -> Iterable[T]:
+    return repeat(column[0]) if len(column) == 1 else column
+
+
+def _evict(rows: dict[bytes, Row], evictions: Evictions) -> None:
+    """Repeat evictions, because the evicted value may have replaced one that another dump still has."""
+    for key, row in rows.items():
+        if row.version > evictions.version:
+            continue
+        hashed = xxh3_64_intdigest(key)
+        hashes = hashed, xxh3_64_intdigest(key, seed=row.version + 1)
+        if hashed % evictions.part_count == evictions.part and evictions.kept.isdisjoint(hashes):
+            rows[key] = Row(row.version, row.origin, None, 0.0)
+
+
+def _is_plausible(version: int) -> bool:
+    return (version >> 16) / 1000 <= SystemClock.wall() + DRIFT_MAX
