@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
@@ -59,12 +59,14 @@ def anyio_shield() -> Iterator[None]:
     A cancelled scope cancels every `await` inside it, including those of the clean-up.
     """
     # Without this module no scope exists. An import could fail while the interpreter exits.
-    if "anyio._backends._asyncio" not in sys.modules:
+    task = None
+    if "anyio._backends._asyncio" in sys.modules:
+        with suppress(RuntimeError):  # A blocking caller has no loop.
+            task = asyncio.current_task()
+    if task is None:
         yield
         return
     scope = sys.modules["anyio"].CancelScope(shield=True)
-    task = asyncio.current_task()
-    assert task is not None
     scope.__enter__()
     try:
         yield

@@ -1,5 +1,6 @@
 """Engines run the blocking calls of `SyncCache` on an async cache.
 
+`DirectEngine` serves the caches on a store, in the calling thread.
 `LocalEngine` serves in-process caches. Their methods never wait, so the calling thread runs them under a
 lock. `LoopEngine` serves all other caches, on their event loop. Both run the factories of `get_or_set` in the
 calling thread, where a factory finds its thread-local connections, may call the cache and blocks no loop.
@@ -14,7 +15,7 @@ import queue
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, TypeVar, cast, runtime_checkable
 
 from cache.background import (
     DEADLOCK_CHECK_INTERVAL,
@@ -27,9 +28,10 @@ from cache.background import (
 from cache.cached_factory import CachedFactory, is_counted
 from cache.coroutines import run_at_once
 from cache.durations import Default
-from cache.entries import ABSENT
+from cache.entries import ABSENT, UNKNOWN
 from cache.errors import CacheError, ClosedError, CodecError, WrongLoopError
 from cache.exits.sigterm import call_at_sigterm
+from cache.features.drivers import drive
 from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
@@ -73,6 +75,10 @@ class Engine(Protocol):
         """Call an async method and return its result."""
         ...
 
+    def wait(self, method: Method[R], *args: object, **kwargs: object) -> R:
+        """Call an async method that may wait for others, as that of a lock or a subscription does."""
+        ...
+
     def reader(self, cache: Cache[Any]) -> Reader:  # Any: values of every type
         """Return a blocking `get` for `cache`, which is the engine's cache or a view of it."""
         ...
@@ -113,6 +119,8 @@ def engine_for(
     root = cache._root()
     if isinstance(root, (LocalCache, NullCache)):
         return LocalEngine(root)
+    if root._runs_in_any_thread:
+        return DirectEngine(root)
     return LoopEngine(root, loop, may_block_loop=may_block_loop)
 
 
@@ -133,6 +141,48 @@ def run_factory(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every ty
 # -- in the calling thread -----------------------------------------------------------------------
 
 
+def _drive(method: Method[R], *args: object, **kwargs: object) -> R:
+    return drive(method(*args, **kwargs))
+
+
+class DirectEngine:
+    """Runs the coroutines of a cache on a store in the calling thread."""
+
+    run = wait = staticmethod(_drive)
+
+    def __init__(self, root: Cache[Any]) -> None:
+        self.root = root
+
+    def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
+        """Return a blocking `get`. Most reads need no coroutine."""
+        read_here, read = cast(ReadsHere, self.root).read_here, cache.get if loads else cache._peek
+
+        def get(key: Key, default: object = None) -> Any:
+            value = read_here(key, default)
+            return drive(read(key, default)) if value is UNKNOWN else value
+
+        def get_in_view(key: Key, default: object = None) -> Any:
+            value = read_here(cache._locate(key)[1], default)
+            return drive(read(key, default)) if value is UNKNOWN else value
+
+        return get if cache is self.root else get_in_view
+
+    def load(self, cache: Cache[Any], key: Key, factory: SyncFactory, **options: Any) -> Any:
+        """Run `get_or_set`."""
+        return drive(cache.get_or_set(key, factory, **options))
+
+    def stats(self, cache: Cache[Any]) -> CacheStats:
+        """Return the statistics of the cache."""
+        return cache.stats()
+
+    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+        """Do nothing, because a scan holds no resources."""
+
+    def close(self) -> None:
+        """Close the cache."""
+        drive(self.root.close())
+
+
 class LocalEngine:
     """Calls an in-process cache under a lock, in the calling thread.
 
@@ -141,6 +191,8 @@ class LocalEngine:
 
     The lock is reentrant, because a value's finalizer or a signal handler may call the cache.
     """
+
+    wait = staticmethod(_drive)
 
     def __init__(self, root: LocalCache[Any] | NullCache[Any]) -> None:
         self.root = root
@@ -371,6 +423,8 @@ class LoopEngine:
         loop = self._loop()
         self._check_may_wait(loop)
         return wait_for(submit(loop, method, *args, on_end=None, **kwargs))
+
+    wait = run
 
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
         """Return a blocking `get`. It reads owned keys and near cache entries in the calling thread."""

@@ -17,6 +17,9 @@ else:
 ABSENT: Final[Any] = object()  # Any: stands in for a value
 """The default of a read that must tell an absent key from a stored None."""
 
+UNKNOWN: Final[Any] = object()
+"""The result of a read without a wait, if only an operation can tell."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheStats:

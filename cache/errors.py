@@ -172,3 +172,9 @@ class StorageInUseError(StorageError):
 
 class StorageMismatchError(StorageError):
     """The store belongs to another cluster or node, or was written by a newer version of this library."""
+
+
+def require(condition: bool, field_name: str, value: object, rule: str) -> None:
+    """Raise `ConfigError` unless the condition holds."""
+    if not condition:
+        raise ConfigError(f"{field_name}={value!r}: {rule}")

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, Never, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, Unpack, overload
 
-from cache.durations import DEFAULT, Default, parse_ttl
+from cache.durations import DEFAULT, Default, Wait, parse_ttl
 from cache.entries import CacheEntry, CacheStats, V
 from cache.errors import ConfigError
 from cache.flights import Factory
@@ -20,6 +20,13 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from cache.decorator import AsyncDecorator, CachedOptions
+    from cache.features.events import EntryEvents, EventKind
+    from cache.features.locks import Lock
+    from cache.features.pipelines import Pipeline
+    from cache.features.processors import Processor
+    from cache.features.topics.plain import Topic, TopicCounts, TopicPattern
+    from cache.features.topics.reliable import ReliableTopic
+    from cache.sliding_window import Verdict
 
 __all__ = ["Cache", "CacheEntry", "CacheStats", "NamespacedCache", "V"]
 
@@ -34,6 +41,9 @@ class Cache(ABC, Generic[V]):
 
     _definitions: dict[Key, object] | None = None
     """The decorated functions by the prefix of their default keys."""
+
+    _runs_in_any_thread = False
+    """Whether `drive` can run its coroutines."""
 
     async def __aenter__(self) -> Self:
         self._reopen()
@@ -215,6 +225,194 @@ class Cache(ABC, Generic[V]):
 
         Later calls raise `ClosedError`, until `async with` opens the cache again.
         """
+
+    # -- further features --------------------------------------------------------------------
+
+    def _lacks(self, feature: str) -> ConfigError:
+        return ConfigError(
+            f"{type(self._root()).__name__} has no {feature}; use local:// or cluster://"
+        )
+
+    async def compare_and_set(
+        self,
+        key: Key,
+        expected: V,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        keep_ttl: bool = False,
+    ) -> bool:
+        """Store `value` only if the key holds `expected`; return whether it did.
+
+        Values are compared as they are stored, types included: 1 is neither 1.0 nor True.
+        """
+        raise self._lacks("compare_and_set")
+
+    async def get_and_set(
+        self,
+        key: Key,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        keep_ttl: bool = False,
+    ) -> V | None:
+        """Store `value` and return the previous value, or None if the key was absent."""
+        raise self._lacks("get_and_set")
+
+    def register_processor(self, name: str, function: Processor) -> None:
+        """Let `execute` run `function`, which receives a `MutableEntry` and the arguments of `execute`.
+
+        It must be fast, and must neither do I/O nor await. It runs again if another caller changes the entry
+        meanwhile. On several hosts, register the same functions on every member.
+
+        Raises:
+            ConfigError: the name is invalid or belongs to another function, or the function is async.
+        """
+        raise self._lacks("entry processors")
+
+    async def execute(
+        self, key: Key, function: str, *arguments: Any
+    ) -> Any:  # Any: MessagePack values
+        """Run an entry processor atomically on a key, and return its result. If it raises, nothing changes.
+
+        Raises:
+            UnknownProcessorError: the function is not registered.
+            CodecError: the arguments or the result cannot be encoded.
+        """
+        raise self._lacks("entry processors")
+
+    def pipeline(self) -> Pipeline[V]:
+        """Return a `Pipeline`. Use `async with users.pipeline() as batch:`, and read the results after it."""
+        from cache.features.pipelines import Pipeline  # noqa: PLC0415  # Imported on first use.
+
+        return Pipeline(self)
+
+    def lock(self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0, renew: bool = True) -> Lock:
+        """Return the lock of `key`. `async with` acquires it and gives its fencing token.
+
+        The lock is independent of the key's entry. `lease` and `wait` also take a `timedelta` or "30s".
+
+        Args:
+            key: the key to lock.
+            lease: seconds after which the lock of a stalled holder is released, 0.1 to 86,400.
+            wait: seconds to wait for the lock; 0 to fail at once if it is held.
+            renew: renew the lease while the body of `async with` runs.
+
+        Raises:
+            ConfigError: `lease` or `wait` is invalid.
+        """
+        raise self._lacks("locks")
+
+    def items(self, prefix: str = "", *, match: str | None = None) -> AsyncIterator[tuple[Key, V]]:
+        """Yield the keys of `scan`, each with its value."""
+        raise self._lacks("items")
+
+    async def add_index(self, path: str, *, name: str | None = None) -> None:
+        """Index a field of the dictionaries in this cache for `find`. Adding it again changes nothing.
+
+        Args:
+            path: the field's name, with dots for nested dictionaries, as in "address.city".
+            name: the keyword for `find`; by default the path with "_" for each dot.
+
+        Raises:
+            ConfigError: the path is invalid, the name belongs to another path, or there are 16 indexes.
+        """
+        raise self._lacks("indexes")
+
+    async def remove_index(self, name: str) -> bool:
+        """Remove an index; return whether it existed."""
+        raise self._lacks("indexes")
+
+    async def indexes(self) -> Mapping[str, str]:
+        """Return the path of each index, by name."""
+        raise self._lacks("indexes")
+
+    def find(self, *, limit: int | None = None, **conditions: Any) -> AsyncIterator[tuple[Key, V]]:
+        """Yield the key and value of each entry whose indexed fields meet all conditions.
+
+        Types do not mix: 1 equals 1.0 but not True, and a range of numbers contains no text. A query sees
+        every write that was acknowledged before it began, and yields each key once.
+
+        Args:
+            limit: the maximum number of entries.
+            **conditions: for each index name, a value, or one of `Between`, `AtLeast`, `MoreThan`, `AtMost`
+                and `LessThan`.
+
+        Raises:
+            ConfigError: a field has no index, or a value cannot be compared.
+        """
+        raise self._lacks("indexes")
+
+    def events(
+        self,
+        *,
+        kinds: Iterable[EventKind] | None = None,
+        key: Key | None = None,
+        prefix: str | None = None,
+        include_value: bool = False,
+        after: str | None = None,
+    ) -> EntryEvents:
+        """Return a stream of changes to entries. Use `async with users.events() as events`.
+
+        Args:
+            kinds: some of "created", "updated", "removed", "expired", "evicted", "invalidated"; None for all.
+            key: report only this key.
+            prefix: report only `str` and `bytes` keys with this prefix.
+            include_value: include the values in the events.
+            after: the `token` of an earlier stream to resume from; None to start now.
+
+        Raises:
+            ConfigError: a kind is unknown, both `key` and `prefix` are given, or `after` is not a token.
+        """
+        raise self._lacks("entry events")
+
+    @overload
+    def topic(self, name: str, *, reliable: Literal[False] = False) -> Topic: ...
+    @overload
+    def topic(
+        self, name: str, *, reliable: Literal[True], capacity: int = ..., capacity_bytes: int = ...
+    ) -> ReliableTopic: ...
+    def topic(
+        self,
+        name: str,
+        *,
+        reliable: bool = False,
+        capacity: int = 10_000,
+        capacity_bytes: int = 64 << 20,
+    ) -> Topic | ReliableTopic:
+        """Return a topic. All maps and namespaces share them. Reliable and plain ones have separate names.
+
+        Args:
+            name: 1 to 256 characters.
+            reliable: keep messages, so that readers can resume. Otherwise current subscribers receive each
+                message at most once.
+            capacity: how many messages a reliable topic keeps. It applies from this handle's next publish.
+            capacity_bytes: how many bytes of values a reliable topic keeps.
+
+        Raises:
+            ConfigError: the name or a capacity is invalid.
+        """
+        raise self._lacks("topics")
+
+    def topics(self, pattern: str = "*") -> TopicPattern:
+        """Return the topics that match a pattern with `*`, `?`, `[a-z]`, `[^a-z]` and backslash escapes."""
+        raise self._lacks("topics")
+
+    def topic_counts(self) -> TopicCounts:
+        """Return the numbers of subscribers of all topics and patterns."""
+        raise self._lacks("topics")
+
+    async def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
+        """Judge a hit of a rate limit, and record it atomically if it is allowed."""
+        from cache.sliding_window import COUNT_HIT, Verdict  # noqa: PLC0415  # Imported on first use.
+
+        if type(self).execute is Cache.execute:
+            raise self._lacks("rate limits")
+        return Verdict(*await self.execute(key, COUNT_HIT, limit, window, cost))
+
+    # -- hooks of the decorator and of namespaces --------------------------------------------
 
     async def _peek(self, key: Key, default: object) -> object:
         """Like `get`, but leave the load from a store to a `get_or_set`, which has a `ttl` and tags.

@@ -7,16 +7,17 @@ may contain a secret.
 from __future__ import annotations
 
 import difflib
+import math
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from cache.durations import parse_ttl
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 
 USUAL_NAMES: Final[Mapping[str, str]] = {
     "capacity": "max_entries",
@@ -275,6 +276,24 @@ def resolve_secret(scheme: str, values: dict[str, Any], name: str = "secret") ->
             folder = Path(path).parent
             shown = repr(str(path)) if folder.name and os.path.isdir(folder) else "…"  # noqa: PTH112  (never raises)
             raise ConfigError(f"{name}_file={shown}: cannot be read: {reason}") from None
+
+
+def require_numbers(config: Any, *, apart: Collection[str] = ()) -> None:  # Any: a dataclass
+    """Check that each `float` field is seconds above 0, and that each `int` field is at least 1.
+
+    An optional field may be None. The caller checks the fields that it names in `apart`.
+    """
+    for field in fields(config):
+        name, value = field.name, getattr(config, field.name)
+        kind, is_optional, _ = str(field.type).partition(" | None")
+        if name in apart or (is_optional and value is None):
+            continue
+        is_whole = isinstance(value, int) and not isinstance(value, bool)
+        if kind == "int":
+            require(is_whole and value >= 1, name, value, "must be a whole number of at least 1")
+        elif kind == "float":
+            is_number = is_whole or isinstance(value, float)
+            require(is_number and 0 < value < math.inf, name, value, "must be seconds above 0")
 
 
 def require_one(scheme: str, values: Mapping[str, Any], *names: str) -> None:

@@ -15,18 +15,16 @@ from typing import (
     Generic,
     Literal,
     Never,
-    Protocol,
     Self,
     TypeVar,
     Unpack,
     cast,
     overload,
-    runtime_checkable,
 )
 
 from cache.background import IS_INSPECTED
 from cache.durations import DEFAULT, Wait
-from cache.engines import Engine, LoopEngine, Method, SyncFactory, engine_for
+from cache.engines import DirectEngine, Engine, LoopEngine, Method, SyncFactory, engine_for
 from cache.entries import ABSENT
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
 from cache.flights import Loaded
@@ -38,10 +36,10 @@ from cache.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.cluster.consistent.lock import ConsistentLock
-    from cache.cluster.locks.caller import DistributedLock, LockToken
     from cache.cluster.opened import ClusterCache
     from cache.decorator.cached import BlockingDecorator
     from cache.decorator.options import CachedOptions
+    from cache.features.locks import Lock, LockToken
 
 D = TypeVar("D")
 
@@ -134,7 +132,9 @@ class SyncCache(Generic[V]):
         if type(self).get is SyncCache.get:
             self.get = engine.reader(cache)  # type: ignore[method-assign]  # the hot path
             self._peek_again = lambda key, default: engine.run(cache._peek_again, key, default)
-            if isinstance(engine, LoopEngine):  # `@cached` prefers these, see `Cache._peek`.
+            if isinstance(
+                engine, (LoopEngine, DirectEngine)
+            ):  # `@cached` prefers these, see `Cache._peek`.
                 self._peek = engine.reader(cache, loads=False)
                 self._peek_entry = lambda key: engine.run(cache._peek_entry, key)
 
@@ -381,14 +381,12 @@ class SyncLock:
     parent's lock.
     """
 
-    def __init__(
-        self, engine: Engine, make: Method[DistributedLock | _ConsistentHold], wait: Wait
-    ) -> None:
-        self._run = engine.run
+    def __init__(self, engine: Engine, make: Method[Lock | _ConsistentHold], wait: Wait) -> None:
+        self._run = engine.wait
         self._make = make
         self._wait = wait
         # Holds are kept by thread, so a thread that lost the lock cannot release its successor's hold.
-        self._holds: dict[int, DistributedLock | _ConsistentHold] = {}
+        self._holds: dict[int, Lock | _ConsistentHold] = {}
         self._blocks: list[int] = []
         """The thread that began each open `with` block. The block ends only that thread's hold."""
         watch(self, SyncLock._forked)
@@ -455,21 +453,12 @@ def _is_allowed(blocking: Blocking) -> bool:
     return blocking == "allow"
 
 
-@runtime_checkable
-class _HasLocks(Protocol):
-    def lock(self, key: Key, *, lease: Wait, wait: Wait) -> DistributedLock: ...
-
-
-async def _lock_of(cache: Cache[V], key: Key, lease: Wait, wait: Wait) -> DistributedLock:
+async def _lock_of(cache: Cache[V], key: Key, lease: Wait, wait: Wait) -> Lock:
     """Return the lock of `key`, including the prefixes of any namespaces."""
     root, key = cache._locate(key)
-    opened: object = await root._open_for_call() if isinstance(root, ConnectedCache) else root
-    if not isinstance(opened, _HasLocks):
-        raise ConfigError(
-            f"lock({key!r}): {type(root).__name__} has no locks; use a cluster cache (cluster:// or "
-            "client://), or threading.Lock within one process"
-        )
-    return opened.lock(key, lease=lease, wait=wait)
+    if isinstance(root, ConnectedCache) and not root._runs_in_any_thread:
+        root = await root._open_for_call() or root
+    return root.lock(key, lease=lease, wait=wait)
 
 
 class _ConsistentHold:

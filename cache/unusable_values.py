@@ -79,6 +79,12 @@ class Unusable:
         if self.unreadable == 1:
             logger.warning("cache.value_unreadable cache=%s error=%s", self._name, error)
 
+    def count_unstorable(self, error: CodecError) -> None:
+        """Count a loaded value that could not be encoded."""
+        self.unstorable += 1
+        if self.unstorable == 1:
+            logger.warning("cache.value_unstorable cache=%s error=%s", self._name, error)
+
     def log_not_stored(self, reason: CacheError) -> None:
         """Log why a loaded value was not stored. Unlike the other warnings, this one appears each time."""
         last = reason.__cause__ or reason  # The error of the last retry.
@@ -117,7 +123,5 @@ class Unusable:
             raw = codec.encode(value, tags, key=key)
             return LoadResult(codec.decode(raw), raw)
         except CodecError as error:
-            self.unstorable += 1
-            if self.unstorable == 1:
-                logger.warning("cache.value_unstorable cache=%s error=%s", self._name, error)
+            self.count_unstorable(error)
             return LoadResult(value, None, error)

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from cache.cluster.cluster_events import (
         ClusterEvent,
         ClusterEvents,
-        EventsMissed,
         JoinDecided,
         JoinRequested,
         MemberJoined,
@@ -46,28 +45,26 @@ if TYPE_CHECKING:
     from cache.cluster.discovery.file import PeersFile
     from cache.cluster.discovery.finder import StaticPeers
     from cache.cluster.discovery.siblings import Siblings, siblings_config
-    from cache.cluster.entry_events.caller import EntryEvent, EntryEvents
+    from cache.cluster.entry_events.caller import EntryEvents
     from cache.cluster.inspection import NodeStats
     from cache.cluster.leaving import DrainReceipt
-    from cache.cluster.locks.caller import DistributedLock, LockToken
+    from cache.cluster.locks.caller import DistributedLock
     from cache.cluster.maps.caller import DistributedMap
     from cache.cluster.membership.members import Member, MemberState
     from cache.cluster.near.settings import MapStats, NearCache
     from cache.cluster.node import Node
     from cache.cluster.owner.processors import MutableEntry
     from cache.cluster.partitions.table import Row, Table
-    from cache.cluster.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
     from cache.cluster.raft.status import GroupInfo
     from cache.cluster.replication.merges import MergeReport
-    from cache.cluster.topics.caller import (
-        BEGINNING,
-        ReliableMessage,
-        ReliableSubscription,
-        ReliableTopic,
-    )
-    from cache.cluster.topics.service import TopicCounts
-    from cache.cluster.topics.subscription import Subscription, TopicMessage
+    from cache.cluster.topics.caller import BEGINNING, ReliableSubscription, ReliableTopic
+    from cache.cluster.topics.subscription import Subscription
     from cache.cluster.topics.topic import Topic, TopicPattern
+    from cache.features.events import EntryEvent, EventsMissed
+    from cache.features.locks import LockToken
+    from cache.features.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
+    from cache.features.topics.plain import TopicCounts, TopicMessage
+    from cache.features.topics.reliable import ReliableMessage
 
 __all__ = [
     "BEGINNING",
@@ -187,7 +184,6 @@ def __getattr__(name: str) -> object:
         "node": "Node",
         "owner.processors": "MutableEntry",
         "partitions.table": "Row Table",
-        "queries.conditions": "AtLeast AtMost Between LessThan MoreThan",
         "raft.status": "GroupInfo",
         "replication.merges": "MergeReport",
         "topics.caller": "BEGINNING ReliableMessage ReliableSubscription ReliableTopic",
@@ -195,11 +191,13 @@ def __getattr__(name: str) -> object:
         "topics.subscription": "Subscription TopicMessage",
         "topics.topic": "Topic TopicPattern",
     }
+    homes = {f"cluster.{module}": names for module, names in names_by_module.items()}
+    homes["features.queries.conditions"] = "AtLeast AtMost Between LessThan MoreThan"
     from importlib import import_module  # noqa: PLC0415  # Keeps `import cache.cluster` fast.
 
-    for module, names in names_by_module.items():
+    for module, names in homes.items():
         if name in names.split():
-            found: object = getattr(import_module(f"cache.cluster.{module}"), name)
+            found: object = getattr(import_module(f"cache.{module}"), name)
             globals()[name] = found
             return found
     raise AttributeError(f"module 'cache.cluster' has no attribute {name!r}")

@@ -18,6 +18,7 @@ from cache.cluster.partitions.table import Table
 from cache.cluster.replication.merges import MergeReport
 from cache.cluster.replication.repair import Repair
 from cache.errors import CacheError, ClosedError
+from cache.features.events import EventsMissed
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,14 +77,6 @@ class SplitMerged:
     """This member finished merging the partitions that it owns after a split."""
 
     report: MergeReport
-
-
-@dataclass(frozen=True, slots=True)
-class EventsMissed:
-    """Events were lost at this point in the stream."""
-
-    count: int | None
-    """The number of lost events. None means that it is unknown and may be zero."""
 
 
 ClusterEvent = (

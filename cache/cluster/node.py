@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import importlib
 import math
+from abc import ABC
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast, overload
 
 from cache.asyncio_cleanup import anyio_shield, cancel_and_wait
+from cache.backends.host import Host, run_setup
 from cache.background import loop_thread, register_async_member
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.cluster_events import ClusterEvents
@@ -32,6 +33,7 @@ from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.dumps.folder import dump_folders, has_recent_dump, leaves_dumps_unread
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
+from cache.cluster.host_node import HostNode
 from cache.cluster.ids import (
     PROCESS_TAG,
     VISITOR_TAG,
@@ -68,7 +70,6 @@ from cache.cluster.services import (
 from cache.cluster.system import system_environment
 from cache.cluster.takeover import Takeover, require_free
 from cache.cluster.topics.caller import CAPACITY, CAPACITY_BYTES, ReliableTopic
-from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.topic import Topic, TopicPattern
 from cache.cluster.transport.base import Transport
 from cache.cluster.work_link import WorkLink
@@ -79,6 +80,7 @@ from cache.exits.hypercorn import defer_sigterm_under_hypercorn
 from cache.exits.supervisor import send_heartbeats_during
 from cache.exits.time_limits import leave_at_time_limit, stop_poller
 from cache.exits.uvicorn import follow_uvicorn_stop
+from cache.features.topics.plain import TopicCounts
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
 from cache.forks import watch
@@ -108,7 +110,7 @@ class _State(StrEnum):
     """This process is a child of the one that runs the node."""
 
 
-class Node:
+class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
     """An embedded cluster member. Use as `async with Node(config) as node:`.
 
     Entering waits until the node can serve; `start` lists its errors. Leaving drains the node, which moves
@@ -132,6 +134,12 @@ class Node:
     _is_founder = False
     """Whether this node has formed the cluster."""
     _has_used_consistent = False
+
+    def __new__(cls, config: ClusterConfig | None = None, **options: object) -> Self:
+        """Return a `HostNode` instead for siblings without `peers`."""
+        if config is not None and config.is_one_host and not any(options.values()):
+            return cast("Self", Host(config).node)
+        return super().__new__(cls)
 
     def __init__(
         self,
@@ -323,7 +331,7 @@ class Node:
 
     async def _start_services(self) -> None:
         if self.config.setup is not None:
-            _run_setup(self.config.setup, self)
+            run_setup(self.config.setup, self)
         if self._storage is not None:
             await self._storage.open()
         self._http = self._build_http_port()  # Its import is slow, and siblings wait after `enter`.
@@ -1052,18 +1060,4 @@ class Node:
             raise ClosedError(f"node {self._name} is {self._state}; start it (or create a new one)")
 
 
-def _run_setup(where: str, node: Node) -> None:
-    """Call the function at "module:function" with the node.
-
-    Raises:
-        ConfigError: it cannot be imported or called, or is async.
-    """
-    module_name, _, function_name = where.partition(":")
-    try:
-        function = getattr(importlib.import_module(module_name), function_name)
-    except (ImportError, AttributeError) as error:
-        raise ConfigError(f"setup={where!r}: {error}") from error
-    if not callable(function):
-        raise ConfigError(f"setup={where!r}: cannot be called; give a function that takes the node")
-    if function(node) is not None:
-        raise ConfigError(f"setup={where!r}: must be a plain function that returns nothing")
+Node.register(HostNode)

@@ -21,6 +21,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import msgpack
 
 from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved, time_limit
+from cache.backends.host import HostCache
 from cache.background import loop_thread, register_async_member
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
@@ -416,6 +417,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     decr = _after_opening(Cache.decr)
     delete = _after_opening(Cache.delete)
     delete_many = _after_opening(Cache.delete_many)
+    execute = _after_opening(Cache.execute)
     exists = _after_opening(Cache.exists)
     get = _after_opening(Cache.get)
     get_entry = _after_opening(Cache.get_entry)
@@ -464,6 +466,15 @@ class ClusterCache(OpenedCache[V, Node]):
     """
 
     is_member = True
+
+    def __new__(
+        cls, config: ClusterConfig, *args: Any, **options: Any
+    ) -> Self:  # Any: as `__init__`
+        """Return a `HostCache` instead for siblings without `peers`."""
+        if config.is_one_host and options.get("environment") is None:
+            options.pop("environment", None)
+            return cast("Self", HostCache(config, *args, **options))
+        return super().__new__(cls)
 
     def __init__(
         self,
@@ -586,6 +597,9 @@ class ClusterCache(OpenedCache[V, Node]):
             met = []
         peers = tuple(dict.fromkeys((*config.peers, *met)))
         return config.with_changes(peers=peers, name=_own_name(config))
+
+
+ClusterCache.register(HostCache)
 
 
 def _warn_without_dumps(config: ClusterConfig) -> None:

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import MISSING, Field, fields, replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import SplitResult, unquote
 
-from cache.cluster.client.cache import ClientCache
-from cache.cluster.client.client import SETTINGS as CLIENT_SETTINGS
+from cache.backends.host import HostCache
 from cache.cluster.config import (
     ClusterConfig,
     ConsistentConfig,
@@ -25,7 +24,6 @@ from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.file import PeersFile
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.near.settings import NearCache
-from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
 from cache.options import (
     FLAG,
@@ -45,6 +43,12 @@ from cache.options import (
     require_one,
     resolve_secret,
 )
+
+if TYPE_CHECKING:
+    from cache.cluster.client.cache import ClientCache
+    from cache.cluster.opened import ClusterCache
+
+# ruff: noqa: PLC0415  (one host needs neither a member nor a client, whose imports are slow)
 
 SIBLINGS: Final = "siblings"
 """The host name that selects the worker processes of one application on this host."""
@@ -132,7 +136,15 @@ def from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClusterCache[Any]:
         ConfigError: see `cache.open`.
     """
     config, map_name, of_map = read_url(parts, given)
-    return ClusterCache(config, map_name, **of_map)
+    return _cache(config, map_name, of_map)
+
+
+def _cache(config: ClusterConfig, name: str, of_map: Values) -> ClusterCache[Any]:
+    if config.is_one_host:
+        return cast("ClusterCache[Any]", HostCache(config, name, **of_map))
+    from cache.cluster.opened import ClusterCache
+
+    return ClusterCache(config, name, **of_map)
 
 
 def read_url(parts: SplitResult, given: Mapping[str, Any]) -> tuple[ClusterConfig, str, Values]:
@@ -155,6 +167,8 @@ def client_from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClientCache
     Raises:
         ConfigError: see `cache.open`.
     """
+    from cache.cluster.client.cache import ClientCache
+
     values = read_options("client", parts.query, given, client_options())
     names = [unquote(name) for name in parts.path.split("/")[1:]]
     if len(names) != 1 or not names[0]:
@@ -172,6 +186,8 @@ def client_from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClientCache
 
 def client_options() -> dict[str, Option]:
     """Return the options that apply to a client."""
+    from cache.cluster.client.client import SETTINGS as CLIENT_SETTINGS
+
     secrets = [name for name in SECRETS if name != "http_token"]
     roots = (*CLIENT_SETTINGS, *secrets, *OF_MAP, *DISCOVERIES)
     known = {*roots, "discovery", *(f"{name}_{how}" for name in secrets for how in ("env", "file"))}
@@ -225,7 +241,7 @@ def from_config(config: object, given: Mapping[str, Any]) -> ClusterCache[Any]:
     table = {name: option for name, option in _options().items() if name in OF_MAP}
     values = read_options("cluster", "", options, table)
     _check_map_name(name)
-    return ClusterCache(config, name, **values)
+    return _cache(config, name, values)
 
 
 def _place(parts: SplitResult) -> tuple[Values, str]:

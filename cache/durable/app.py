@@ -19,7 +19,6 @@ from cache.asyncio_cleanup import anyio_shield
 from cache.background import loop_thread, wait_for
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.checks import require
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.node import Node
 from cache.durable.board import Board
@@ -37,7 +36,7 @@ from cache.durable.records import decode_shard
 from cache.durable.reports import Report
 from cache.durable.store import SHARD_COUNT, Store
 from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_id
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 from cache.exits.async_members import async_members
 from cache.forks import watch
 from cache.interface import Cache

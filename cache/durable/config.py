@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Final, cast
 
-from cache.cluster.config.checks import require, require_at_most, require_numbers
+from cache.cluster.config.checks import require_at_most
 from cache.cluster.config.limits import MIB
 from cache.cluster.transport.inbound import AGE_MAX
 from cache.durable.placement import WEIGHT_MAX, check_labels, check_resources
 from cache.durations import parse_ttl
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
+from cache.options import require_numbers
 
 DAY: Final = 86_400.0
 

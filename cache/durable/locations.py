@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.checks import port_choices, require
+from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.state.commands import BATCH_BYTES_MAX
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.hosts import settings_of_entry_point, source_for
@@ -27,7 +27,7 @@ from cache.durable.host.store import HostStore
 from cache.durable.network import Network, OwnNetwork
 from cache.durable.raft import RaftStore
 from cache.durable.store import MemoryStore, Store
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 from cache.opening import open_cache
 from cache.sync import SyncCache
 

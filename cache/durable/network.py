@@ -8,13 +8,13 @@ from typing import Final
 
 from cache.cluster.client.messages import CallShard
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.checks import require
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, MemberId, reachable
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Reply
 from cache.cluster.work_link import ShardCalls, ShardHandler
+from cache.errors import require
 from cache.metrics import Metrics
 
 ENVELOPE_BYTES: Final = 128 * 1024

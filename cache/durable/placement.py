@@ -9,8 +9,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from cache.cluster.config.checks import require
 from cache.cluster.ids import Address
+from cache.errors import require
 
 LABEL_COUNT_MAX: Final = 64
 LABEL_LENGTH_MAX: Final = 256

@@ -13,7 +13,6 @@ from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 import msgspec
 
-from cache.cluster.config.checks import require
 from cache.codec import decode_value
 from cache.coroutines import AsyncCallable
 from cache.durable.caller import Caller, MakeRequest, turn_error
@@ -27,7 +26,7 @@ from cache.durable.placement import Workers, check_priority
 from cache.durable.records import StepKind
 from cache.durable.reports import RunStatus, status_of
 from cache.durable.values import PLAIN, Codec, digest_of
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 from cache.threads import running_loop
 
 P = ParamSpec("P")

@@ -9,10 +9,10 @@ from typing import Any, Final  # The cache may hold other values, too.
 from cache.durations import parse_ttl
 from cache.errors import ConfigError
 from cache.integrations.stored import digest
-from cache.interface import Cache, ConnectedCache
+from cache.interface import Cache
 from cache.keys import Key
-from cache.local import LocalCache, NullCache
-from cache.sliding_window import COUNT_HIT, Verdict, slide
+from cache.local import NullCache
+from cache.sliding_window import Verdict, slide
 from cache.sync import SyncCache
 
 UNIT_WORD: Final = re.compile(r" ?(second|minute|hour|day|week)s?$")
@@ -73,13 +73,7 @@ async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost
     root, key = cache._locate(key)
     if isinstance(root, NullCache):
         return slide((), 0.0, limit=limit, window=window, cost=cost)[0]
-    if isinstance(root, LocalCache):
-        return root._count_hit(key, limit=limit, window=window, cost=cost)
-    opened = await root._open_for_call() if isinstance(root, ConnectedCache) else root
-    if (execute := getattr(opened, "execute", None)) is None:
-        kind = type(root).__name__
-        raise ConfigError(f"{kind} cannot limit rates; use local://, cluster:// or client://")
-    return Verdict(*await execute(key, COUNT_HIT, limit, window, cost))
+    return await root._count_hit(key, limit=limit, window=window, cost=cost)
 
 
 def _short(key: Key) -> Key:

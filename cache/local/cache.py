@@ -389,7 +389,7 @@ class LocalCache(Cache[V]):
             self._put(key, cast(V, total), expires_at, now, self._store.tags(key))
             return total
 
-    def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
+    async def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
         """Judge and record a hit of a rate limit. Like a key's owner, it uses no serializer and no jitter."""
         with self._lock:
             now = self._now()

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -26,6 +27,8 @@ from cache.cluster.system import system_environment
 from cache.interface import Cache
 from cache.local import LocalCache, NullCache
 from cache.local.cache import PolicyName
+from cache.store.folder import Place
+from cache.store.store import Store
 from cache.sync import SyncCache
 from tests.contract.blocking import NOT_FOR_THREADS, Awaited
 from tests.redis_servers import RedisServer, RedisServers, cluster_url
@@ -189,6 +192,28 @@ async def blocking_map() -> AsyncIterator[Subject]:
         yield Subject(awaited, clock.advance, elapsed=4.0)
 
 
+@contextlib.contextmanager
+def host_cache(clock: SystemClock) -> Iterator[Cache[Any]]:
+    """Yield a cache on a new store, whose clock is `clock`."""
+    with tempfile.TemporaryDirectory() as folder:
+        Store.at(Place.of("contract", folder, None, 60.0), clock=clock)
+        yield open_cache(f"cluster://siblings/contract?directory={folder}")
+
+
+@asynccontextmanager
+async def on_a_host() -> AsyncIterator[Subject]:
+    with host_cache(clock := ShiftedClock()) as cache:
+        async with cache:
+            yield Subject(cache, clock.advance, elapsed=4.0)
+
+
+@asynccontextmanager
+async def blocking_on_a_host() -> AsyncIterator[Subject]:
+    with host_cache(clock := ShiftedClock()) as cache:
+        async with Awaited(SyncCache(cache)) as awaited:
+            yield Subject(awaited, clock.advance, elapsed=4.0)
+
+
 @asynccontextmanager
 async def on_servers(url: str, servers: list[RedisServer]) -> AsyncIterator[Subject]:
     async def advance(seconds: float) -> None:
@@ -254,6 +279,8 @@ KEEPING: Final[Mapping[str, Maker]] = {
     "opened map": opened_map,
     "blocking": blocking_local,
     "blocking map": blocking_map,
+    "host": on_a_host,
+    "blocking host": blocking_on_a_host,
     "map of one member": partial(distributed, 1),
     "map of two members": partial(distributed, 2),
     "map through a client": through_a_client,

@@ -13,8 +13,8 @@ import pytest
 
 from cache import open as open_cache
 from cache.cluster import ClusterClient, ClusterConfig, EntryEvent, NearCache, Node
-from cache.cluster.config.stores import MapStore, StoreConfig
 from cache.errors import CodecError, SignatureError, UnavailableError, WrongTypeError
+from cache.features.stores.config import MapStore, StoreConfig
 from cache.flights import Loaded
 from cache.interface import Cache
 from cache.keys import Key

@@ -7,10 +7,10 @@ from cache.cluster.config.cluster import ClusterConfig, Secret
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.gossip import GossipConfig
 from cache.cluster.config.limits import KIB, MIB, LimitsConfig
-from cache.cluster.config.maps import MapPolicy
 from cache.cluster.config.raft import RaftConfig
-from cache.cluster.config.stores import MapStore, StoreConfig
 from cache.cluster.config.tls import TlsConfig
+from cache.features.stores.config import MapStore, StoreConfig
+from cache.store.policies import MapPolicy
 
 __all__ = [
     "KIB",

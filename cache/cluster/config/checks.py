@@ -4,41 +4,16 @@ from __future__ import annotations
 
 import inspect
 import ipaddress
-import math
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, TypeVar
 
 from cache.cluster.ids import format_address, parse_address
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 from cache.keys import plain_text
 
 T = TypeVar("T")
-
-
-def require(condition: bool, field_name: str, value: object, rule: str) -> None:
-    """Raise unless the condition holds."""
-    if not condition:
-        raise ConfigError(f"{field_name}={value!r}: {rule}")
-
-
-def require_numbers(config: Any, *, apart: Collection[str] = ()) -> None:  # Any: a dataclass
-    """Check that each `float` field is seconds above 0, and that each `int` field is at least 1.
-
-    An optional field may be None. The caller checks the fields that it names in `apart`.
-    """
-    for field in fields(config):
-        name, value = field.name, getattr(config, field.name)
-        kind, is_optional, _ = str(field.type).partition(" | None")
-        if name in apart or (is_optional and value is None):
-            continue
-        is_whole = isinstance(value, int) and not isinstance(value, bool)
-        if kind == "int":
-            require(is_whole and value >= 1, name, value, "must be a whole number of at least 1")
-        elif kind == "float":
-            is_number = is_whole or isinstance(value, float)
-            require(is_number and 0 < value < math.inf, name, value, "must be seconds above 0")
 
 
 def make_plain(config: Any) -> None:  # Any: a dataclass

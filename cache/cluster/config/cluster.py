@@ -16,15 +16,11 @@ from cache.cluster.config.checks import (
     plain,
     port_choices,
     preset,
-    require,
     require_at_most,
-    require_numbers,
 )
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.gossip import GossipConfig
 from cache.cluster.config.limits import KIB, LimitsConfig, payload_bytes_max
-from cache.cluster.config.maps import MapPolicy, check_maps
-from cache.cluster.config.stores import StoreConfig
 from cache.cluster.config.tls import TlsConfig
 from cache.cluster.ids import (
     GENERATION_SEPARATOR,
@@ -33,6 +29,10 @@ from cache.cluster.ids import (
     Address,
     parse_address,
 )
+from cache.errors import require
+from cache.features.stores.config import StoreConfig
+from cache.options import require_numbers
+from cache.store.policies import MapPolicy, check_maps
 
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 REPLICA_COUNT_MAX: Final = 16
@@ -264,7 +264,7 @@ class ClusterConfig:
 
     stores: Mapping[str, StoreConfig] = field(default_factory=dict)
     """Databases that maps load from and write to, by map name. Set this on every member that holds data,
-    because the owner of a key calls the store.
+    because the owner of a key calls the store. On one host, None says that a map has no database any more.
     """
 
     def __post_init__(self) -> None:
@@ -287,7 +287,7 @@ class ClusterConfig:
         self._check_quorums()
         check_maps("maps", self.maps, MapPolicy)
         object.__setattr__(self, "maps", dict(self.maps))
-        check_maps("stores", self.stores, StoreConfig)
+        check_maps("stores", self.stores, StoreConfig, allows_none=self.is_one_host)
         object.__setattr__(self, "stores", {plain(k): v for k, v in self.stores.items()})
         self._check_deferral()
         rule = (
@@ -408,7 +408,7 @@ class ClusterConfig:
         defers = self.defer_backups
         require(isinstance(defers, bool), "defer_backups", defers, "must be True or False")
         has_quorum = self.write_quorum is not None or self.read_quorum > 1
-        needs_backups = has_quorum or any(one.write for one in self.stores.values())
+        needs_backups = has_quorum or any(one.write for one in filter(None, self.stores.values()))
         rule = (
             "must be False with a write_quorum, a read_quorum above 1 or a store that is written,"
             " because they need the backups. Leave room in the limits instead"
@@ -465,6 +465,12 @@ class ClusterConfig:
         )
         overrides = {"consistent": ConsistentConfig.wan(), **overrides}
         return preset(cls, overrides, gossip=gossip, operation_timeout=15.0, join_timeout=30.0)
+
+    @property
+    def is_one_host(self) -> bool:
+        """Whether these are siblings that no other host can reach. They share a store, and run no member."""
+        is_reachable = self.peers or self.advertise or self.bind != "127.0.0.1:0"
+        return getattr(self.discovery, "shares_a_store", False) and not is_reachable
 
     def with_changes(self, **changes: Any) -> ClusterConfig:  # Any: field values
         """Return a validated copy with some fields changed."""

@@ -5,13 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from cache.cluster.config.checks import (
-    preset,
-    require,
-    require_at_most,
-    require_numbers,
-)
+from cache.cluster.config.checks import preset, require_at_most
 from cache.cluster.config.raft import RaftConfig
+from cache.errors import require
+from cache.options import require_numbers
 
 GROUPS_MAX: Final = 64
 VOTERS: Final = ("auto", 1, 3, 5, 7)

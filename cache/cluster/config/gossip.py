@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from cache.cluster.config.checks import (
-    require,
-    require_numbers,
-)
+from cache.errors import require
+from cache.options import require_numbers
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,11 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from cache.cluster.config.checks import (
-    make_plain,
-    require,
-    require_numbers,
-)
+from cache.cluster.config.checks import make_plain
+from cache.errors import require
+from cache.options import require_numbers
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -65,9 +63,9 @@ class LimitsConfig:
     By default nothing is evicted.
     """
 
-    recent_bytes_max: int = 8 * MIB
+    recent_bytes_max: int = 16 * MIB
     """Memory for decoded values that this member owns and has read recently, so that reading them again costs
-    one dictionary lookup. Each has 260 bytes of overhead, so the default holds approximately 20,000 small
+    one dictionary lookup. Each has 260 bytes of overhead, so the default holds approximately 40,000 small
     values. When it is full, all are discarded. 1 keeps none.
     """
 

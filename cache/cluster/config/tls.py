@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from cache.cluster.config.checks import make_absolute, require
+from cache.cluster.config.checks import make_absolute
+from cache.errors import require
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,7 +26,6 @@ from cache.cluster.consistent.state.commands import (
     StructureKind,
     Withdraw,
 )
-from cache.cluster.locks.caller import LockToken
 from cache.durations import Wait, lease_of, seconds_of
 from cache.errors import (
     CacheError,
@@ -36,6 +35,7 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
+from cache.features.locks import LockToken
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)

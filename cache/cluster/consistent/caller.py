@@ -15,7 +15,6 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.checks import require
 from cache.cluster.consistent.group import EVERY_SESSION
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
 from cache.cluster.raft.calls import Outcome
@@ -44,6 +43,7 @@ from cache.errors import (
     OverloadedError,
     RejectedError,
     RemoteProtocolError,
+    require,
 )
 from cache.logs import GuardedLogger
 from cache.retries import Backoff

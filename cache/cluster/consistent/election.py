@@ -11,8 +11,8 @@ from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.consistent.watch import Watch
-from cache.cluster.locks.caller import LockToken
 from cache.durations import Wait
+from cache.features.locks import LockToken
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,6 @@ from cache.cluster.consistent.shared_state import (
     SizedMachine,
 )
 from cache.cluster.consistent.state.commands import COMMAND_BYTES_MAX
-from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.raft.sessions import Applied, Effect
 from cache.cluster.scope import Scope
 from cache.descriptors import is_descriptor_limit
@@ -64,6 +63,7 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.logs import GuardedLogger
+from cache.store.private import make_private_folder
 from cache.threads import in_thread
 
 logger = GuardedLogger(__name__)

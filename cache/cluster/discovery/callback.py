@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from cache.cluster.config.checks import check_address, require
+from cache.cluster.config.checks import check_address
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address
+from cache.errors import require
 
 
 @dataclass(frozen=True, slots=True)

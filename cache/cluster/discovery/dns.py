@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from cache.cluster.config.checks import check_address, require
+from cache.cluster.config.checks import check_address
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 from cache.lookups import resolve
 
 if TYPE_CHECKING:

@@ -16,11 +16,12 @@ from urllib.parse import urlsplit
 
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.checks import check_address, make_absolute, require
+from cache.cluster.config.checks import check_address, make_absolute
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.discovery.etcd_folder import EtcdFolder
 from cache.cluster.discovery.etcd_gateway import EtcdGateway
 from cache.cluster.ids import Address
+from cache.errors import require
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)

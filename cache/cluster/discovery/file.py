@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from cache.cluster.config.checks import check_address, make_absolute, require
+from cache.cluster.config.checks import check_address, make_absolute
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 
 FILE_BYTES_MAX: Final = 256 * 1024
 """Maximum size of the file. A larger one would list more peers than a node uses."""

@@ -38,13 +38,13 @@ from typing import Final
 
 import msgspec
 
-from cache.cluster.discovery.private import make_private_folder, read_private, write_private
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.names import STALE_SECONDS_MAX
 from cache.descriptors import is_descriptor_limit
 from cache.errors import CacheError, ConfigError
 from cache.file_locks import lock_file, unlock_file
 from cache.logs import GuardedLogger
+from cache.store.private import make_private_folder, read_private, write_private
 
 logger = GuardedLogger(__name__)
 

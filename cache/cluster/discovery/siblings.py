@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
@@ -31,7 +31,6 @@ from cache.cluster.discovery.hosts import (
     settings_of_host,
     settings_of_process,
 )
-from cache.cluster.discovery.private import network_namespace, runtime_folder
 from cache.cluster.discovery.register import UNFINISHED, Register, Registration, is_socket
 from cache.cluster.dumps.file import (
     MAGIC,
@@ -53,6 +52,7 @@ from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import check_owners
 from cache.forks import watch
 from cache.logs import GuardedLogger
+from cache.store.private import network_namespace, runtime_folder
 
 logger = GuardedLogger(__name__)
 
@@ -88,6 +88,8 @@ class Siblings(Discovery):
     is a per-user folder in the temporary directory, or in an XDG_RUNTIME_DIR outside /run/user. Set it if the
     processes see different temporary directories (containers, PrivateTmp).
     """
+
+    shares_a_store: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         if not HAS_FILE_LOCKS:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from cache.cluster.discovery.private import make_private_folder, network_namespace, runtime_folder
 from cache.cluster.discovery.register import Register
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
 from cache.forks import watch
 from cache.logs import GuardedLogger
+from cache.store.private import make_private_folder, network_namespace, runtime_folder
 
 logger = GuardedLogger(__name__)
 

@@ -13,12 +13,12 @@ from collections.abc import Mapping
 import msgspec
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.maps import Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.coordinator import RELIEF_MIN
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.budget import NEARLY_FULL
 from cache.cluster.replication.replica import PartitionReplica
+from cache.store.policies import Policies
 
 
 class Footprint(msgspec.Struct, frozen=True, array_like=True):

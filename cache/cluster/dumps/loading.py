@@ -9,7 +9,6 @@ from typing import Final
 import msgspec
 
 from cache.cluster.config.limits import payload_bytes_max
-from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.dumps.file import Block, Evicted
 from cache.cluster.dumps.folder import Dump, DumpFolder
 from cache.cluster.dumps.patience import Patience
@@ -28,6 +27,7 @@ from cache.cluster.wire.messages import NEVER
 from cache.errors import CacheError, UnavailableError
 from cache.logs import GuardedLogger
 from cache.retries import RetryPolicy
+from cache.store.policies import INTENTS, QUEUE
 
 logger = GuardedLogger(__name__)
 

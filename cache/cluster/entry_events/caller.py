@@ -23,7 +23,6 @@ from typing import Any, Final, Literal, Self, get_args
 
 import msgpack
 
-from cache.cluster.cluster_events import EventsMissed
 from cache.cluster.entry_events.log import EVENT_BEGINS
 from cache.cluster.entry_events.messages import EntryChanges, WatchEntries
 from cache.cluster.ids import MemberId
@@ -31,6 +30,7 @@ from cache.cluster.routing.access import MapAccess
 from cache.cluster.wire.registry import Reply
 from cache.codec import decode_key
 from cache.errors import CacheError, ClosedError, ConfigError
+from cache.features.events import EntryEvent, EventsMissed
 from cache.keys import Key
 
 EventKind = Literal["created", "updated", "removed", "expired", "evicted", "invalidated"]
@@ -52,16 +52,6 @@ UNKNOWN: Final = -2
 
 FORMER_MAX: Final = 64
 """Maximum number of former members that a reader remembers."""
-
-
-@dataclass(frozen=True, slots=True)
-class EntryEvent:
-    """A change of one entry."""
-
-    kind: EventKind
-    key: Key
-    value: Any  # Any: a value of the map
-    """The new value, or the last value of an entry that is gone. None without `include_value`."""
 
 
 class _Source:

@@ -12,7 +12,7 @@ import math
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 from cache.cluster.locks.messages import (
     LOCK_FREE,
@@ -34,6 +34,7 @@ from cache.errors import (
     OverloadedError,
     RejectedError,
 )
+from cache.features.locks import LockToken
 from cache.keys import Key
 from cache.logs import GuardedLogger
 
@@ -44,28 +45,6 @@ RENEWALS: Final = 3
 
 RELEASE_PAUSE: Final = 1.0
 """Seconds between the retries of a failed release. Some errors, such as a lost quorum, come at once."""
-
-
-class LockToken(int):
-    """A fencing token: each holder of a lock gets a higher one than the holders before it.
-
-    Pass it to the protected resource, which should reject a token lower than the highest it has seen.
-    """
-
-    lost: asyncio.Event
-    """Set if the lease expires, or another caller acquires the lock, before the release."""
-
-    def __new__(cls, number: int) -> Self:
-        """Return a token that is not lost."""
-        token = super().__new__(cls, number)
-        token.lost = asyncio.Event()
-        return token
-
-    def __str__(self) -> str:
-        return str(int(self))
-
-    def __repr__(self) -> str:
-        return f"<LockToken {int(self)}{' lost' * self.lost.is_set()}>"
 
 
 class _Hold:

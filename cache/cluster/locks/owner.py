@@ -23,7 +23,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from cache.asyncio_cleanup import mark_retrieved
-from cache.cluster.config.maps import LOCKS
 from cache.cluster.locks.messages import (
     LOCK_BUSY,
     LOCK_FREE,
@@ -52,6 +51,7 @@ from cache.cluster.wire.messages import OPERATION_MAX
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, NotOwnerError
 from cache.metrics import Metrics
+from cache.store.policies import LOCKS
 
 TIMER_SLACK: Final = 0.001
 """Seconds added to the timer of a lease, because rounding can make a timer fire early."""

@@ -92,7 +92,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         """Return the member that owns `key` according to this member's table."""
         return self._access.owner_of(key)
 
-    def lock(
+    def lock(  # type: ignore[override]  # the same verbs
         self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0, renew: bool = True
     ) -> DistributedLock:
         """Return the lock of `key`. `async with` acquires it and gives its fencing token.
@@ -215,7 +215,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
         self._counts.deletes += count
         return count
 
-    def pipeline(self) -> Pipeline[V]:
+    def pipeline(self) -> Pipeline[V]:  # type: ignore[override]  # the same verbs
         """Return a `Pipeline`, which batches operations into one message per member.
 
         Use `async with users.pipeline() as batch:`, and read the results after the block.
@@ -224,7 +224,7 @@ class DistributedMap(KeyOperations[V], AllKeysOperations[V], Cache[V]):
 
     # -- the whole map -----------------------------------------------------------------------
 
-    def events(
+    def events(  # type: ignore[override]  # the same verbs
         self,
         *,
         kinds: Iterable[EventKind] | None = None,

@@ -6,7 +6,6 @@ from collections import OrderedDict
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
-from cache.cluster.config.maps import HIDDEN
 from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.near.caller import NearReader
 from cache.cluster.near.settings import NearCache
@@ -17,6 +16,7 @@ from cache.cluster.routing.state import MapState
 from cache.errors import ConfigError
 from cache.keys import Ttl, plain_text
 from cache.serializers import Serializer
+from cache.store.policies import HIDDEN
 
 MAP_NAME_MAX: Final = 128
 

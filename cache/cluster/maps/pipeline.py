@@ -32,41 +32,13 @@ from cache.cluster.routing.state import MapState
 from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.registry import Reply
 from cache.durations import DEFAULT
-from cache.errors import CacheError, ClosedError, IndeterminateError, UnavailableError
+from cache.errors import CacheError, IndeterminateError, UnavailableError
+from cache.features.pipelines import Pending
 from cache.keys import Key, Ttl
 
 V = TypeVar("V")
 T = TypeVar("T")
 D = TypeVar("D")
-
-
-class Pending(Generic[T]):
-    """The result of one pipelined operation, available after the pipeline's block has ended."""
-
-    __slots__ = ("_error", "_is_settled", "_value")
-
-    def __init__(self) -> None:
-        self._is_settled = False
-        self._value: T | None = None
-        self._error: Exception | None = None
-
-    def result(self) -> T:
-        """Return the result of the operation, or raise its error.
-
-        Raises:
-            ClosedError: nothing was sent, because the pipeline's block has not ended or has raised.
-            IndeterminateError: the operation may have been applied, for example in a cancelled pipeline.
-        """
-        if not self._is_settled:
-            raise ClosedError(
-                "the operation was not sent: leave the `async with` of its pipeline first"
-            )
-        if self._error is not None:
-            raise self._error
-        return self._value  # type: ignore[return-value]  # It was settled with a T, which may be None.
-
-    def _settle(self, value: T | None, error: Exception | None) -> None:
-        self._is_settled, self._value, self._error = True, value, error
 
 
 class _Request:

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from cache.cluster.config.maps import HIDDEN
 from cache.cluster.maps.messages import Execute, Get, GetEntry, GetMany, Modify, Set, SetMany
 from cache.cluster.maps.open_maps import OpenMaps
 from cache.cluster.maps.owner import MapOwner
@@ -36,6 +35,7 @@ from cache.cluster.replication.entries import ENTRY_BYTES
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
 from cache.cluster.transport.rpc import Peer
+from cache.store.policies import HIDDEN
 
 # Any: requests of several types, in this whole module.
 

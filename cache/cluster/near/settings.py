@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from cache.cluster.config.checks import require_numbers
 from cache.errors import ConfigError
 from cache.interface import CacheStats
 from cache.local.cache import PolicyName
 from cache.local.eviction import POLICIES
+from cache.options import require_numbers
 
 BOUND_MIN: Final = 0.05
 BOUND_MAX: Final = 60.0

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar, cast
 
-from cache.cluster.config.maps import HIDDEN
 from cache.cluster.maps.messages import ClearEntries, CountEntries, InvalidateTags
 from cache.cluster.owner.builtin import ADD_INDEX, REMOVE_INDEX
 from cache.cluster.queries.conditions import conditions_of
@@ -21,6 +20,7 @@ from cache.durations import DEFAULT
 from cache.errors import ConfigError
 from cache.globs import check_pattern
 from cache.keys import Key, check_tags
+from cache.store.policies import HIDDEN
 
 V = TypeVar("V")
 

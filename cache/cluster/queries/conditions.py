@@ -1,51 +1,15 @@
-"""The range conditions of `DistributedMap.find`, and their wire form. Pure."""
+"""The wire form of the conditions of `DistributedMap.find`. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
-from cache.cluster.queries.index import rank_of
 from cache.cluster.queries.messages import ConditionRecord
 from cache.codec import encode_value
 from cache.errors import ConfigError
-
-
-@dataclass(frozen=True, slots=True)
-class Between:
-    """Matches values from `low` to `high`, both included."""
-
-    low: Any  # Any: a value of an indexed type, here and below
-    high: Any
-
-
-@dataclass(frozen=True, slots=True)
-class AtLeast:
-    """Matches values greater than or equal to `low`."""
-
-    low: Any
-
-
-@dataclass(frozen=True, slots=True)
-class MoreThan:
-    """Matches values greater than `low`."""
-
-    low: Any
-
-
-@dataclass(frozen=True, slots=True)
-class AtMost:
-    """Matches values less than or equal to `high`."""
-
-    high: Any
-
-
-@dataclass(frozen=True, slots=True)
-class LessThan:
-    """Matches values less than `high`."""
-
-    high: Any
+from cache.features.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
+from cache.store.terms import rank_of
 
 
 def conditions_of(

@@ -11,11 +11,8 @@ atomically. An update reads the field's previous value from the old entry, which
 
 from __future__ import annotations
 
-import datetime as dt
-import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from decimal import Decimal
 from typing import Any, Final
 
 from cache.cluster.queries.messages import ConditionRecord
@@ -23,7 +20,7 @@ from cache.cluster.queries.postings import Postings
 from cache.cluster.replication.entries import Entry
 from cache.codec import decode_value
 from cache.errors import CodecError, RemoteProtocolError
-from cache.msgpack_extensions import ORDERED, without_numpy
+from cache.store.terms import MISSING, Rank, field_of, rank_of
 
 IDLE_SECONDS: Final = 600.0
 """Seconds without a query after which a partition's indexes are discarded. The next query rebuilds them."""
@@ -36,49 +33,6 @@ POSTING_BYTES: Final = 140
 
 Measured by `benchmarks/bench_query.py`.
 """
-
-Rank = tuple[int, Any]
-"""The sort key of a value: (number of its type, value)."""
-
-MISSING: Final = object()
-EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-
-
-def rank_of(value: object) -> Rank | None:
-    """Return the sort key of a field's value, or None if it cannot be indexed."""
-    if value is None:
-        return (0, 0)
-    if isinstance(value, bool):
-        return (1, value)
-    if isinstance(value, int):
-        return (2, value)
-    if isinstance(value, float):  # numpy's subclass overflows in comparisons with big integers.
-        return None if math.isnan(value) else (2, float(value))
-    if isinstance(value, str):
-        return (3, value)
-    return (4, value) if isinstance(value, bytes) else _rank_of_extension(value)
-
-
-def _rank_of_extension(value: object) -> Rank | None:
-    if isinstance(value, Decimal):
-        return None if value.is_nan() else (2, value)
-    if isinstance(value, dt.datetime):
-        # Python compares two times of one zone by their wall clocks, which is no order of instants.
-        return (5, value) if value.utcoffset() is None else (6, value - EPOCH)
-    for number, kind in enumerate(ORDERED, 7):
-        if isinstance(value, kind):
-            return (number, value)
-    plain = without_numpy(value)
-    return None if plain is value else rank_of(plain)
-
-
-def field_of(value: object, names: Sequence[str]) -> object:
-    """Return the nested field at the path `names`, or `MISSING`."""
-    for name in names:
-        if not isinstance(value, dict) or name not in value:
-            return MISSING
-        value = value[name]
-    return value
 
 
 def decoded(entry: Entry | None) -> object:

@@ -15,8 +15,8 @@ import math
 from collections.abc import Container, Iterable
 from typing import Final
 
-from cache.cluster.config.maps import Rules
 from cache.cluster.replication.expiry import ExpiryWheel
+from cache.store.policies import Rules
 
 REFERENCES_FACTOR: Final = 3
 REFERENCES_MIN: Final = 64

@@ -20,13 +20,13 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush, heapreplace
 from typing import Final, NamedTuple
 
-from cache.cluster.config.maps import Policies
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import RESULT_BYTES_MIN, Usage
+from cache.store.policies import Policies
 
 EVICTED_MAX: Final = 256
 """Maximum number of entries that a partition loses before the next one has its turn."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.replication.messages import KeyVersion
+from cache.store.policies import INTENTS, QUEUE
 
 VERSIONS_BATCH: Final = 2048
 """Approximate number of keys whose versions one message compares."""

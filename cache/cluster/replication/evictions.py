@@ -11,10 +11,10 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.config.maps import HIDDEN
 from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.messages import Evictions, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
+from cache.store.policies import HIDDEN
 
 KEPT_MAX: Final = 16_384
 """Approximate number of hashes in one message, which then is smaller than a block of a dump."""

@@ -22,9 +22,9 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
-from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.replication.messages import EntryRecord, OperationRecord
 from cache.cluster.replication.usage import Usage
+from cache.store.policies import INTENTS, QUEUE
 
 KEPT_SECONDS: Final = 2 * OPERATION_TIMEOUT_MAX
 """Minimum seconds for which the operations of an inactive caller are kept. The caller may retry during the

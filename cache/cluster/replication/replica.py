@@ -15,7 +15,6 @@ from typing import Final, Literal
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.config.maps import HIDDEN, LOCKS
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.partitions.table import KeyHasher
 from cache.cluster.replication.bookkeeping import MapBookkeeping
@@ -48,6 +47,7 @@ from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.usage import Usage
 from cache.codec import has_tag, total_size
 from cache.native.choice import twin
+from cache.store.policies import HIDDEN, LOCKS
 
 STALE_FACTOR: Final = 3
 STALE_MIN: Final = 64

@@ -14,7 +14,6 @@ from xxhash import xxh3_64_intdigest
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.maps import Policies
 from cache.cluster.hlc import HybridClock, loaded_above, origin_hash
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
@@ -51,6 +50,7 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.metrics import Metrics
+from cache.store.policies import Policies
 
 
 class ReplicationService:

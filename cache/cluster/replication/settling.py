@@ -13,12 +13,12 @@ import math
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from cache.cluster.config.maps import HIDDEN
 from cache.cluster.ids import MemberId
 from cache.cluster.replication.differences import Key, Version
 from cache.cluster.replication.evictions import old_keys
 from cache.cluster.replication.messages import EntryRecord, KeyVersion, OperationRecord
 from cache.cluster.replication.replica import PartitionReplica
+from cache.store.policies import HIDDEN
 
 
 class EvictionWitness(NamedTuple):

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from cache.cluster.config.maps import QUEUE
-from cache.cluster.config.stores import StoreConfig
 from cache.cluster.hlc import creation_timestamp
 from cache.cluster.replication.differences import Key, Version
 from cache.cluster.replication.entries import Entry, is_loaded
 from cache.cluster.replication.ownership import Change
 from cache.cluster.replication.replica import PartitionReplica
 from cache.codec import untagged
+from cache.features.stores.config import StoreConfig
+from cache.store.policies import QUEUE
 
 
 def stale_rows(

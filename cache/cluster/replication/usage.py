@@ -6,7 +6,7 @@ import math
 from collections import OrderedDict
 from typing import Final
 
-from cache.cluster.config.maps import Policies
+from cache.store.policies import Policies
 
 RESULT_BYTES_MIN: Final = 1024 * 1024
 """Bytes of results that may wait for the next sweep."""

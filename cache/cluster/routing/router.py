@@ -18,7 +18,6 @@ import msgspec
 from cache.asyncio_cleanup import mark_retrieved, time_limit
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.config.maps import Policies
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.locks.messages import CheckLock
 from cache.cluster.maps.messages import (
@@ -65,6 +64,7 @@ from cache.errors import (
 )
 from cache.metrics import Metrics
 from cache.retries import Backoff
+from cache.store.policies import Policies
 
 T = TypeVar("T")
 

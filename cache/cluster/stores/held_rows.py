@@ -22,7 +22,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from cache.cluster.config.maps import INTENTS, QUEUE
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Table
 from cache.cluster.replication.differences import Key
@@ -30,6 +29,7 @@ from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership, PendingWrite
 from cache.cluster.replication.service import ReplicationService
 from cache.errors import IndeterminateError
+from cache.store.policies import INTENTS, QUEUE
 
 MERGE_SECONDS: Final = 60.0
 """Seconds for which a hold outlasts the return of its backup, so that later writes can arrive."""

@@ -15,11 +15,11 @@ from typing import Final
 import msgspec
 
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
-from cache.cluster.config.maps import INTENTS
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import Change
 from cache.cluster.wire.messages import exact_decoder
+from cache.store.policies import INTENTS
 
 INTENT_LIFETIME: Final = 2 * OPERATION_TIMEOUT_MAX
 """Time to live of an intent, in seconds. The elapsed part is the age of the write."""

@@ -17,8 +17,8 @@ from itertools import chain
 from random import Random
 from typing import Final, NamedTuple
 
-from cache.cluster.config.stores import StoreConfig
 from cache.errors import CacheError, IndeterminateError
+from cache.features.stores.config import StoreConfig
 
 Place = tuple[int, bytes]
 """(partition, key)."""

@@ -32,8 +32,6 @@ from typing import Any, Final, NamedTuple, TypeVar
 from cache.asyncio_cleanup import FutureWaiters, mark_retrieved, shielded, time_limit
 from cache.cluster.config.cluster import OPERATION_TIMEOUT_MAX
 from cache.cluster.config.limits import payload_bytes_max
-from cache.cluster.config.maps import QUEUE
-from cache.cluster.config.stores import BEHIND, THROUGH, StoreConfig, overrides
 from cache.cluster.loads.leases import Lease, LeaseAttempt, LeaseKey, LeaseQuery, Leases
 from cache.cluster.loads.messages import (
     LOAD_BUSY,
@@ -66,11 +64,13 @@ from cache.errors import (
     StoreError,
     UnavailableError,
 )
+from cache.features.stores.config import BEHIND, THROUGH, StoreConfig, overrides
 from cache.flights import Loaded
 from cache.keys import Key, check_tags
 from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 from cache.remote_errors import pack_error
+from cache.store.policies import QUEUE
 from cache.values import ValueCodec
 
 logger = GuardedLogger(__name__)

@@ -6,8 +6,7 @@ import asyncio
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
-from typing import Any, Final, Self
+from typing import Final, Self
 
 import msgpack
 
@@ -26,6 +25,7 @@ from cache.cluster.topics.stored import pack_place, partition_for
 from cache.cluster.topics.topic import check_topic
 from cache.codec import check_value, decode_value, encode_value
 from cache.errors import ClosedError, ConfigError, IndeterminateError, RejectedError
+from cache.features.topics.reliable import ReliableMessage
 
 CAPACITY: Final = 10_000
 CAPACITY_BYTES: Final = 64 * 1024 * 1024
@@ -38,20 +38,6 @@ RETRY_INTERVAL: Final = 0.2
 
 BEGINNING: Final = ""
 """Position before every message that is kept."""
-
-
-@dataclass(frozen=True, slots=True)
-class ReliableMessage:
-    """One message of a reliable topic."""
-
-    topic: str
-    value: Any  # Any: a MessagePack value
-    id: str
-    """The message's id, as returned by `publish`."""
-    position: str
-    """The position after this message. Store it anywhere, and resume with `subscribe(after=…)`."""
-    missed: int
-    """Number of messages missing just before this one: evicted, or lost with all their replicas."""
 
 
 class ReliableTopic:

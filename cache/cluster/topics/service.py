@@ -12,9 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -42,6 +40,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.features.topics.plain import TopicCounts
 from cache.globs import check_ranges
 from cache.logs import GuardedLogger
 from cache.metrics import Metrics
@@ -65,16 +64,6 @@ STEP_DELIVERIES: Final = 8
 
 DELIVERY_BYTES: Final = 1024
 """Bytes of a message that count as a further delivery."""
-
-
-@dataclass(frozen=True, slots=True)
-class TopicCounts:
-    """Subscriber counts of the whole cluster, as announced to this member."""
-
-    topics: Mapping[str, int]
-    """Subscribers per topic, excluding pattern subscribers."""
-    patterns: Mapping[str, int]
-    """Subscribers per pattern."""
 
 
 class _Other:

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgpack
 
-from cache.cluster.config.maps import HIDDEN
 from cache.cluster.partitions.table import map_seed, partition_of
 from cache.cluster.topics.messages import Place
+from cache.store.policies import HIDDEN
 
 TOPIC_PREFIX: Final = HIDDEN + "topic:"
 """Name prefix of the hidden maps that store topics."""

@@ -3,26 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
-from typing import Any, Self
+from typing import Self
 
 from cache.cluster.feed import BYTES_MAX, COUNT_MAX, Feed
 from cache.cluster.ids import MemberId
 from cache.cluster.topics.interest import Name
 from cache.codec import decode_value
 from cache.errors import CacheError, ClosedError
-
-
-@dataclass(frozen=True, slots=True)
-class TopicMessage:
-    """One published value."""
-
-    topic: str
-    value: Any  # Any: a MessagePack value
-    publisher: MemberId
-    """The member through which the message was published."""
-    missed: int
-    """Number of messages dropped just before this one, because the subscriber's queue was full."""
+from cache.features.topics.plain import TopicMessage
 
 
 class Subscription:

@@ -21,13 +21,13 @@ from typing import Final
 import msgspec
 
 from cache.cluster.config.cluster import SECRET_LENGTH_MIN
-from cache.cluster.discovery.private import read_private, write_private
 from cache.cluster.ids import Address
 from cache.durable.host.entries import Heartbeat
 from cache.durable.host.files import DRAFT, publish
 from cache.durable.placement import Offer, Profile, Rank
 from cache.errors import ConfigError
 from cache.file_locks import lock_file
+from cache.store.private import read_private, write_private
 
 SUFFIX: Final = ".member"
 _HEAD: Final = struct.Struct(">QBB")

@@ -17,7 +17,6 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.consistent.shared_log import MOUNTS, NOT_LOCAL, file_system
-from cache.cluster.discovery.private import make_private_folder
 from cache.cluster.discovery.siblings import SOCKET_PATH_BYTES_MAX
 from cache.cluster.ids import Address
 from cache.durable.claiming import ClaimingStore, View
@@ -31,6 +30,7 @@ from cache.errors import ConfigError, StorageError, StorageFailedError, StorageF
 from cache.folders import sync_folder
 from cache.forks import watch
 from cache.logs import GuardedLogger
+from cache.store.private import make_private_folder
 from cache.threads import in_thread, thread_pool
 
 logger = GuardedLogger(__name__)

@@ -12,7 +12,6 @@ import pytest
 
 from cache.cluster import ClusterClient, GossipConfig, StoreConfig
 from cache.cluster.config import LimitsConfig
-from cache.cluster.config.maps import MapPolicy
 from cache.cluster.ids import Address
 from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.membership.members import MemberState
@@ -25,6 +24,7 @@ from cache.cluster.replication.usage import Usage
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_key
 from cache.errors import OverloadedError
+from cache.store.policies import MapPolicy
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.members import MemberHandle
 from cache.testing.store import RecordingStore

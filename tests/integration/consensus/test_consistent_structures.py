@@ -11,7 +11,6 @@ import pytest
 from cache.cluster import ConsistentConfig, LimitsConfig, Node
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.session import KEEP_ALIVES
-from cache.cluster.locks.caller import LockToken
 from cache.errors import (
     CacheError,
     ConfigError,
@@ -20,6 +19,7 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
+from cache.features.locks import LockToken
 from cache.testing import TestCluster, cluster_test
 from cache.testing.history import Operation, Outcome, Recorder
 from cache.testing.linearizability import check

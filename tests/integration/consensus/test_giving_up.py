@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cache.cluster import ConsistentConfig
-from cache.cluster.locks.caller import LockToken
 from cache.cluster.node import Node
 from cache.errors import CacheError, NoQuorumError, RejectedError
+from cache.features.locks import LockToken
 from cache.testing import TestCluster, run_cluster
 from tests.integration.counting import Counter, consensus_test, leader_of, uuids, voters_of
 

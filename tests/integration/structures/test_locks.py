@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from cache.cluster import ClusterClient, ConsistentLock, DistributedLock, LimitsConfig, LockToken
-from cache.cluster.config.maps import LOCKS
 from cache.cluster.locks.messages import LOCK_LOST, AcquireLock, LockTurn
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.transit import TRANSIT_MAX
@@ -27,6 +26,7 @@ from cache.errors import (
     OverloadedError,
     RejectedError,
 )
+from cache.store.policies import LOCKS
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.simulated import SimulatedWorld
 from tests.integration.inside import forbid_tunnels, node_of, run_on

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from cache.cluster import AtLeast, Between, DistributedMap, LessThan, LimitsConfig
-from cache.cluster.config.maps import LOCKS
 from cache.cluster.queries.owner import SMALL
 from cache.errors import ConfigError
 from cache.keys import Key
+from cache.store.policies import LOCKS
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import halfway, node_of, run_on
 

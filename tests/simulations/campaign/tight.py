@@ -15,8 +15,8 @@ from random import Random
 from typing import Any, Final
 
 from cache.cluster.config import LimitsConfig
-from cache.cluster.config.maps import MapPolicy
 from cache.errors import OverloadedError
+from cache.store.policies import MapPolicy
 from cache.testing.cluster import TestCluster
 from cache.testing.history import Operation, Outcome
 from tests.simulations.campaign.checkers import Violations, check_ownership

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cache.cluster import ClusterClient, Node
-from cache.cluster.maps.pipeline import Pending
 from cache.errors import CacheError
+from cache.features.pipelines import Pending
 from cache.testing.history import Operation, Outcome
 from tests.simulations.campaign.load import outcome_of
 from tests.simulations.small_worlds.operations import (

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from cache.cluster.config import ClusterConfig, MapPolicy
-from cache.cluster.config.maps import QUEUE, Policies
 from cache.errors import ConfigError
+from cache.store.policies import QUEUE, Policies
 
 MAPS = {
     "*": MapPolicy(ttl="1h", max_entries=1000),

@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.config.maps import MapPolicy, Policies
 from cache.cluster.replication.digest import seed_of
 from cache.cluster.replication.expiry import NO_END
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
+from cache.store.policies import MapPolicy, Policies
 from tests.twins import Side, assert_no_leak, compiled
 
 Write = tuple[str, bytes, tuple[bytes | None, int, int, float]]

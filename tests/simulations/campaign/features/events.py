@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
-from cache.cluster.cluster_events import EventsMissed
 from cache.cluster.node import Node
 from cache.errors import CacheError
+from cache.features.events import EventsMissed
 from cache.testing.cluster import TestCluster
 from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle

@@ -19,9 +19,10 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from cache.cluster.locks.caller import DistributedLock, LockToken
+from cache.cluster.locks.caller import DistributedLock
 from cache.cluster.node import Node
 from cache.errors import CacheError, RejectedError
+from cache.features.locks import LockToken
 from cache.testing.cluster import TestCluster
 from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle

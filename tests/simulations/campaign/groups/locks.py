@@ -15,9 +15,9 @@ from itertools import pairwise
 from random import Random
 from typing import Final
 
-from cache.cluster.locks.caller import LockToken
 from cache.cluster.node import Node
 from cache.errors import CacheError, RejectedError
+from cache.features.locks import LockToken
 from cache.testing.cluster import TestCluster
 from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.locks.caller import LockToken
 from cache.errors import CacheError, LockTimeoutError, RejectedError
+from cache.features.locks import LockToken
 from cache.testing.history import Operation, Outcome, Recorder
 from cache.testing.linearizability import check
 from cache.testing.models import CasMap, Counter, FencedLock, Log, Register, State

@@ -17,7 +17,6 @@ from cache.cluster.consistent.state.commands import (
     decode_response,
     encode,
 )
-from cache.cluster.locks.caller import LockToken
 from cache.cluster.scope import Scope
 from cache.errors import (
     ConfigError,
@@ -27,6 +26,7 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
+from cache.features.locks import LockToken
 from tests.unit.cluster.consistent.groups import Client, Ground, consistent, pause, play
 
 pytestmark = pytest.mark.usefixtures("ground")

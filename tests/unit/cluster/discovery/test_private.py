@@ -14,14 +14,14 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster.discovery import private
-from cache.cluster.discovery.private import (
+from cache.errors import ConfigError
+from cache.store import private
+from cache.store.private import (
     make_private_folder,
     read_private,
     runtime_folder,
     write_private,
 )
-from cache.errors import ConfigError
 
 STRANGER = 12345
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="gives files to another user: needs root")
@@ -120,7 +120,7 @@ def test_the_runtime_directory_of_a_login_is_passed_over(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A logout removes it, and the workers that start later would form a second cluster."""
-    monkeypatch.setattr("cache.cluster.discovery.private.SESSION_FOLDERS", place.parent)
+    monkeypatch.setattr("cache.store.private.SESSION_FOLDERS", place.parent)
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(place))
     monkeypatch.setenv("TMPDIR", str(place))
 
@@ -216,7 +216,7 @@ def test_the_folder_name_is_ours_in_both_places() -> None:
 def test_a_new_network_namespace_gets_a_new_suffix_although_its_inode_is_reused() -> None:
     script = """
 import types
-from cache.cluster.discovery import private
+from cache.store import private
 private.Path.stat = lambda _: types.SimpleNamespace(st_ino=7)
 print(private.network_namespace())
 """

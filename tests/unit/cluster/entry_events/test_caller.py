@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from cache.cluster.cluster_events import EventsMissed
-from cache.cluster.entry_events.caller import ALL, EntryEvent, EntryEvents, _Source
+from cache.cluster.entry_events.caller import ALL, EntryEvents, _Source
 from cache.cluster.entry_events.log import EVENT_BEGINS, EVENT_UPDATED
 from cache.cluster.entry_events.messages import EntryChanges
 from cache.cluster.ids import MemberId
+from cache.features.events import EntryEvent, EventsMissed
 
 
 def answer(*timestamps: int, missed: int = 0, owned: int = 1, unread: int = 0) -> EntryChanges:

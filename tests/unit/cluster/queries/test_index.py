@@ -12,21 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.queries import index, postings
-from cache.cluster.queries.conditions import (
-    AtLeast,
-    AtMost,
-    Between,
-    LessThan,
-    MoreThan,
-    conditions_of,
-)
-from cache.cluster.queries.index import POSTING_BYTES, SLICE, Condition, MapIndex, rank_of
+from cache.cluster.queries.conditions import conditions_of
+from cache.cluster.queries.index import POSTING_BYTES, SLICE, Condition, MapIndex
 from cache.cluster.queries.messages import ConditionRecord
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
 from cache.codec import encode_value
 from cache.errors import ConfigError, RemoteProtocolError
+from cache.features.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
+from cache.store.terms import rank_of
 
 KEYS = [b"s%d" % number for number in range(8)]
 INDEXES = {"city": "city", "age": "age", "zip": "address.zip"}

@@ -11,12 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.config.maps import QUEUE, MapPolicy, Policies
 from cache.cluster.replication.digest import BUCKET_COUNT, PRIME
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
+from cache.store.policies import QUEUE, MapPolicy, Policies
 
 LIFETIME = 60.0
 MANY = 400

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.config.maps import MapPolicy, Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import ENTRY_BYTES, Entry
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.usage import Usage
+from cache.store.policies import MapPolicy, Policies
 
 IDLE = 8.0
 LIFETIME = 100.0

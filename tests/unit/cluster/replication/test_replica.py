@@ -8,7 +8,6 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.config.maps import HIDDEN
 from cache.cluster.replication.entries import (
     CHANGED,
     EVICTED,
@@ -20,6 +19,7 @@ from cache.cluster.replication.entries import (
 from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 from cache.codec import encode_value, with_tags
+from cache.store.policies import HIDDEN
 
 LIFETIME = 100.0
 

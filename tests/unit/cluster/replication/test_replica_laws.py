@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.config.maps import QUEUE
 from cache.cluster.replication.differences import difference
 from cache.cluster.replication.digest import BUCKET_COUNT, PRIME, bucket_of, entry_digest
 from cache.cluster.replication.entries import Entry, entry_of, to_record
 from cache.cluster.replication.messages import EntryRecord, KeyVersion
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
+from cache.store.policies import QUEUE
 
 LIFETIME = 60.0
 ALL_BUCKETS = range(BUCKET_COUNT)

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.config.maps import MapPolicy, Policies
 from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import Row, Table, TableVersion, empty_table
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica
+from cache.store.policies import MapPolicy, Policies
 
 MEMBERS = [MemberId(f"n{number}#1") for number in range(3)]
 PARTITIONS = 4

@@ -16,10 +16,10 @@ from cache.cluster.resp.client import Shared
 from cache.cluster.resp.commands.strings import mget
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
-from cache.cluster.topics.service import TopicCounts
 from cache.cluster.topics.subscription import Subscription
 from cache.cluster.transport.backlog import Backlog
 from cache.cluster.transport.turns import ROUND_STEPS
+from cache.features.topics.plain import TopicCounts
 from cache.metrics import Metrics
 
 OUTPUT_MAX = 1000

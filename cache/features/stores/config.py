@@ -6,11 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from cache.cluster.config.checks import (
-    require,
-    require_numbers,
-)
+from cache.errors import require
 from cache.keys import Key
+from cache.options import require_numbers
 from cache.serializers import Serializer
 
 THROUGH: Final = "through"

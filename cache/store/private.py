@@ -30,11 +30,15 @@ SESSION_FOLDERS: Final = Path("/run/user")
 
 
 def runtime_folder() -> Path:
-    """Return this user's folder for what running processes share.
+    """Return this user's folder for the log of consistent structures, and for members that are siblings."""
+    return private_runtime_folder() or _temporary_directory() / f"{FOLDER}-{os.geteuid()}"
 
-    It is in XDG_RUNTIME_DIR if that is private and ours (it is not after `sudo -E`, for example), else in the
-    temporary directory. The runtime directory of a login does not count. A server can outlive it, and the
-    same user's services and cron jobs do not see it, so their processes would form separate clusters.
+
+def private_runtime_folder() -> Path | None:
+    """Return this user's folder in XDG_RUNTIME_DIR, if that is private and ours (not after `sudo -E`).
+
+    The runtime directory of a login does not count. A server can outlive it, and the same user's services and
+    cron jobs do not see it, so their processes would have separate caches.
     """
     # An exception to the rule that only the command line reads the environment: these variables are the
     # system's settings, not the library's.
@@ -43,7 +47,7 @@ def runtime_folder() -> Path:
         with suppress(FileNotFoundError):
             if _why_not_private(given) is None:
                 return given / FOLDER
-    return _temporary_directory() / f"{FOLDER}-{os.geteuid()}"
+    return None
 
 
 def _temporary_directory() -> Path:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from fnmatch import fnmatchcase
-from typing import Final
+from typing import Any, Final
 
-from cache.cluster.config.checks import require
 from cache.durations import DEFAULT, Default, parse_ttl
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 from cache.keys import Ttl
 
 OLDEST: Final = "oldest"
@@ -89,10 +88,14 @@ class MapPolicy:
         known = self.eviction in (*EVICTIONS, DEFAULT)
         require(known, "eviction", self.eviction, f"must be one of {', '.join(EVICTIONS)}")
 
+    def stated(self) -> dict[str, Any]:  # Any: the types of the fields
+        """Return the fields that are not inherited."""
+        own = {f.name: getattr(self, f.name) for f in fields(self)}
+        return {name: value for name, value in own.items() if value is not DEFAULT}
+
     def over(self, other: MapPolicy) -> MapPolicy:
         """Return this policy with its `DEFAULT` fields taken from `other`."""
-        own = {f.name: getattr(self, f.name) for f in fields(self)}
-        return MapPolicy(**{n: getattr(other, n) if v is DEFAULT else v for n, v in own.items()})
+        return replace(other, **self.stated())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +106,8 @@ class Rules:
     max_idle: float = math.inf
     max_bytes: float = math.inf
     max_entries: float = math.inf
-    lru: bool = False
+    eviction: str | Default = DEFAULT
+    """The policy that was stated, if any."""
     is_queue: bool = False
     """Whether replicas track which entries wait to be written to a store."""
     is_intents: bool = False
@@ -113,6 +117,11 @@ class Rules:
     def bounded(self) -> bool:
         """Whether the map has a size limit and therefore evicts."""
         return self.max_bytes < math.inf or self.max_entries < math.inf
+
+    @property
+    def lru(self) -> bool:
+        """Whether the policy asks for reads to be recorded."""
+        return self.eviction == LRU
 
     @property
     def watches_reads(self) -> bool:
@@ -162,11 +171,11 @@ class Policies:
             max_idle=_bound(policy.max_idle),
             max_bytes=_bound(policy.max_bytes),
             max_entries=_bound(policy.max_entries),
-            lru=policy.eviction == LRU,
+            eviction=policy.eviction,
         )
 
 
-def check_maps(field_name: str, maps: object, kind: type) -> None:
+def check_maps(field_name: str, maps: object, kind: type, *, allows_none: bool = False) -> None:
     """Check that `maps` is a mapping from map names or patterns to instances of `kind`."""
     require(isinstance(maps, Mapping), field_name, maps, "must be a mapping by names of maps")
     assert isinstance(maps, Mapping), "just checked"
@@ -174,7 +183,10 @@ def check_maps(field_name: str, maps: object, kind: type) -> None:
         is_name = isinstance(name, str) and 1 <= len(name) <= PATTERN_MAX and name[0] != HIDDEN
         require(is_name, field_name, name, f"names and patterns have 1 to {PATTERN_MAX} characters")
         require(
-            isinstance(value, kind), f"{field_name}[{name!r}]", value, f"must be {kind.__name__}"
+            isinstance(value, kind) or (allows_none and value is None),
+            f"{field_name}[{name!r}]",
+            value,
+            f"must be {kind.__name__}",
         )
 
 

@@ -1,0 +1,270 @@
+"""`DirectBackend`: the caller applies operations itself, to the store of its host or to one in its memory."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from cache.clock import SystemClock
+from cache.errors import CacheError, ClosedError, CodecError, UnavailableError
+from cache.features.drivers import Tasks, drive, is_blocking, sleep
+from cache.keys import Key
+from cache.store.folder import Place
+from cache.store.operation import SHARD_SHIFT, At, Operation, locate, parts
+from cache.store.policies import Rules
+from cache.store.settings import Statement
+from cache.store.shards import BusyError
+from cache.store.store import Store
+from cache.threads import running_loop
+
+R = TypeVar("R")
+
+SPINS: Final = 3
+"""Attempts at a locked file before the caller sleeps. A write holds the lock for microseconds."""
+
+PAUSE_MIN: Final = 0.00005
+PAUSE_MAX: Final = 0.005
+"""The bounds of the sleep between further attempts."""
+
+POLL_MIN: Final = 0.0005
+POLL_MAX: Final = 0.02
+"""The bounds of the time between two looks of a waiter. It grows with the time that nothing has changed."""
+
+
+class DirectBackend:
+    """A `Backend` on a store of this process. It starts nothing, and opens the files at the first call.
+
+    Args:
+        store: the store.
+        statement: the settings that this process states while the backend is open.
+        place: where this process wants the files.
+        timeout: seconds that a call may wait for other processes.
+        value_bytes_max: the limit of an encoded value.
+        on_enter: called at the first call, also after a fork and after `reopen`.
+    """
+
+    locate = staticmethod(locate)
+    parts = staticmethod(parts)
+    monotonic = staticmethod(SystemClock.monotonic)
+
+    def __init__(
+        self,
+        store: Store,
+        statement: Statement,
+        place: Place | None = None,
+        *,
+        timeout: float = 5.0,
+        value_bytes_max: int = 64 << 20,
+        on_enter: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.store = store
+        self.timeout = timeout
+        self.tasks = Tasks()
+        self.now = store.now
+        self._entry = statement, place
+        self._on_enter = on_enter
+        self._value_bytes_max = value_bytes_max
+        self._watchers: dict[asyncio.AbstractEventLoop, _Watcher] = {}
+        self._signals_seen = 0
+        self.is_closed = False
+        self._is_entered = False
+        self.peek = self._first_peek
+
+    def __repr__(self) -> str:
+        return (
+            "a store in memory"
+            if self.store.place is None
+            else f"the store in {self.store.place.meeting}"
+        )
+
+    @property
+    def name(self) -> str:
+        """The name of this process for others."""
+        return f"process-{os.getpid()}"
+
+    def part_of(self, at: At) -> int:
+        """Return the number of a key's shard."""
+        return at[2] >> SHARD_SHIFT
+
+    def rules(self, name: str) -> Rules:
+        """Return the policy of a map, as of the last operation."""
+        return self.store.files.settings.rules(name)
+
+    def check_size(self, size: int) -> None:
+        """Raise `CodecError` if a value is over this process's limit. The store checks its own."""
+        if size > self._value_bytes_max:
+            raise CodecError(
+                f"value of {size} bytes is over limits.value_bytes_max={self._value_bytes_max}"
+            )
+
+    def _enter(self) -> None:
+        if self.is_closed:
+            raise ClosedError(
+                "this cache was closed; enter it again with `async with`, or open a new one"
+            )
+        self.store.enter(self, *self._entry)
+        self._on_enter()
+        self._is_entered, self.peek = True, self.store.peek
+
+    def forked(self) -> None:
+        """Begin anew in a forked child. The store calls this."""
+        self._is_entered, self.peek, self._watchers = False, self._first_peek, {}
+        self.tasks.leave_to_parent()
+
+    def _first_peek(self, name: str, key: Key) -> bytes | None:
+        self._enter()
+        return self.store.peek(name, key)
+
+    async def run(self, operation: Operation[R]) -> R:
+        """Run an operation, and wait while another process is in its way."""
+        spins, began_at = 0, 0.0
+        while True:
+            if not self._is_entered:
+                self._enter()
+            try:
+                result = self.store.run(operation)
+            except BusyError as error:
+                reason, patience = str(error), max(self.timeout, error.patience)
+            else:
+                if self._watchers:
+                    self._wake_own_waiters()
+                return result
+            if (spins := spins + 1) <= SPINS:
+                os.sched_yield()
+                continue
+            began_at = began_at or self.monotonic()
+            if (waited := self.monotonic() - began_at) > patience:
+                raise UnavailableError(f"gave up after {patience:g} s: {reason}")
+            await sleep(min(PAUSE_MIN + waited / 2, PAUSE_MAX))
+
+    def send(self, operation: Operation[R]) -> None:
+        """Run an operation now, or in a task if that would block an event loop."""
+        with suppress(CacheError):
+            if not self._is_entered:
+                return
+            try:
+                self.store.run(operation)
+            except BusyError:
+                if running_loop() is None:
+                    drive(self.run(operation))
+                else:
+                    self.tasks.spawn(self.run(operation), "cache.send")
+            self._wake_own_waiters()
+
+    def marks(self, *places: At) -> Mapping[At, int]:
+        """Return the state of addresses, for a later `wait`.
+
+        Raises:
+            ClosedError: the backend was closed.
+        """
+        if self.is_closed or not self._is_entered:
+            self._enter()
+        return {at: self.store.mark(at) for at in places}
+
+    async def wait(self, marks: Mapping[At, int], seconds: float) -> None:
+        """Wait until one of the addresses is signalled, by looking at the store's shared memory."""
+        began_at = self.monotonic()
+        if await is_blocking():
+            while (waited := self.monotonic() - began_at) < seconds and self.marks(*marks) == marks:
+                time.sleep(_poll_interval(waited))  # noqa: ASYNC251
+        elif seconds > 0 and self.marks(*marks) == marks:
+            loop = asyncio.get_running_loop()
+            watcher = self._watchers.get(loop) or self._watchers.setdefault(
+                loop, _Watcher(self.store, loop)
+            )
+            try:
+                await watcher.wait(marks, seconds)
+            finally:
+                if watcher.is_idle:
+                    self._watchers.pop(loop, None)
+
+    def _wake_own_waiters(self) -> None:
+        """Spare the waiters in this process the time until their next look."""
+        if (count := self.store.files.signal_count) != self._signals_seen:
+            self._signals_seen = count
+            for watcher in list(self._watchers.values()):
+                watcher.look_soon()
+
+    def reopen(self) -> None:
+        """Accept calls again after `close`."""
+        self.is_closed = False
+
+    async def close(self) -> None:
+        """Cancel loads, end waits and leave the store. Idempotent."""
+        # The store notices a fork first. Tasks that end now can still give up their leases.
+        self.store.notice_fork()
+        try:
+            self.is_closed, self.peek = True, self._first_peek
+            await self.tasks.cancel()
+        finally:
+            self._is_entered = False
+            for watcher in list(self._watchers.values()):
+                watcher.look_soon(wakes_all=True)
+            self.store.leave(self)
+
+
+def _poll_interval(waited: float) -> float:
+    return min(POLL_MIN + waited / 8, POLL_MAX)
+
+
+class _Watcher:
+    """Looks at the marks of all waiters of one event loop with one timer."""
+
+    def __init__(self, store: Store, loop: asyncio.AbstractEventLoop) -> None:
+        self._store = store
+        self._loop = loop
+        self._waiters: dict[tuple[At, int], set[asyncio.Future[None]]] = {}
+        self._timer: asyncio.Handle | None = None
+        self._changed_at = loop.time()
+        self._is_look_planned = False
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._waiters
+
+    async def wait(self, marks: Mapping[At, int], seconds: float) -> None:
+        woken: asyncio.Future[None] = self._loop.create_future()
+        for mark in marks.items():
+            self._waiters.setdefault(mark, set()).add(woken)
+        if self._timer is None:
+            self._timer = self._loop.call_later(POLL_MIN, self._look)
+        timeout = self._loop.call_later(seconds, _wake, woken)
+        try:
+            await woken
+        finally:
+            timeout.cancel()
+            for mark in marks.items():
+                self._waiters[mark].discard(woken)
+                if not self._waiters[mark]:
+                    del self._waiters[mark]
+            if self.is_idle and self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+
+    def look_soon(self, *, wakes_all: bool = False) -> None:
+        """Look without the delay. Any thread may call this."""
+        if wakes_all or not self._is_look_planned:
+            self._is_look_planned = True
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._look, wakes_all)
+
+    def _look(self, wakes_all: bool = False) -> None:
+        self._is_look_planned = False
+        for (at, mark), waiters in self._waiters.items():
+            if wakes_all or self._store.mark(at) != mark:
+                self._changed_at = self._loop.time()
+                for woken in waiters:
+                    _wake(woken)
+        if self._timer is not None:
+            self._timer.cancel()
+        interval = _poll_interval(self._loop.time() - self._changed_at)
+        self._timer = None if self.is_idle else self._loop.call_later(interval, self._look)
+
+
+def _wake(woken: asyncio.Future[None]) -> None:
+    if not woken.done():
+        woken.set_result(None)

@@ -1,0 +1,283 @@
+"""`cluster://siblings/NAME` on one host: `Host` has what its maps share, and `HostCache` is one of them."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+from cache.asyncio_cleanup import anyio_shield, time_limit
+from cache.backends.direct import DirectBackend
+from cache.durations import DEFAULT
+from cache.errors import CacheError, ClosedError, ConfigError, require
+from cache.features.maps import SharedMap
+from cache.features.processors import Processors
+from cache.interface import ConnectedCache, V
+from cache.keys import Ttl, plain_text
+from cache.serializers import Serializer
+from cache.store.files import Files
+from cache.store.folder import Place
+from cache.store.policies import HIDDEN, PATTERN_MAX
+from cache.store.settings import AT, ReadSettings, Statement
+from cache.store.store import Store
+
+if TYPE_CHECKING:
+    from cache.cluster.config import ClusterConfig
+    from cache.cluster.host_node import HostNode
+    from cache.features.stores.calls import Home
+    from cache.features.stores.database import Database
+    from cache.ports.roles import Roles
+
+# ruff: noqa: PLC0415  (a plain cache loads neither stores nor ports, and a short script opens it)
+
+
+class Host:
+    """One opening of an application's store, with this process's databases, processors and ports.
+
+    It opens the files at the first call, or at `start`. Any thread and any event loop may use it.
+
+    Raises:
+        ConfigError: the settings need several hosts.
+    """
+
+    def __init__(self, config: ClusterConfig) -> None:
+        _check(config)
+        self.config = config
+        siblings: Any = config.discovery  # Any: `ClusterConfig.is_one_host` has checked it.
+        self.app: str = siblings.app
+        kept = config.dump_dir or config.data_dir
+        place = Place.of(self.app, siblings.directory, kept, config.dump_lifetime)
+        statement = Statement(
+            time.time(),
+            config.limits.memory_bytes_max,
+            {pattern: policy.stated() for pattern, policy in config.maps.items()},
+            {name: bool(getattr(one, "write", None)) for name, one in config.stores.items()},
+        )
+        store = Store.at(place, partial(_upgrade, config))
+        store.recent_bytes_max = config.limits.recent_bytes_max
+        self.backend = DirectBackend(
+            store,
+            statement,
+            place,
+            timeout=config.operation_timeout,
+            value_bytes_max=config.limits.value_bytes_max,
+            on_enter=self._on_enter,
+        )
+        self.processors = Processors()
+        self.roles: Roles | None = None
+        """The ports, from the first call on, if the settings have any."""
+        self._node: HostNode | None = None
+        self._is_set_up = config.setup is None
+        self._home: Home | None = None
+        self._databases: dict[str, Database] = {}
+        if any(config.stores.values()):
+            self._add_databases()
+
+    def _add_databases(self) -> None:
+        from cache.features.stores.calls import Home
+        from cache.features.stores.database import Database
+
+        self._home = home = Home(self.backend.tasks, self._background_loop, self._keep_flushing)
+        stores = {name: one for name, one in self.config.stores.items() if one is not None}
+        self._databases = {
+            name: Database(self.backend, name, one, home) for name, one in stores.items()
+        }
+
+    @property
+    def node(self) -> HostNode:
+        """The host as a member."""
+        if self._node is None:
+            from cache.cluster.host_node import HostNode
+
+            self._node = HostNode(self)
+        return self._node
+
+    def map(
+        self, name: str, *, ttl: Ttl = DEFAULT, serializer: Serializer | None = None
+    ) -> SharedMap[Any]:
+        """Return a handle of a map."""
+        # Any: the caller says what it stores.
+        return SharedMap(self.backend, **self.settings_of(name), ttl=ttl, serializer=serializer)
+
+    def settings_of(self, name: str) -> dict[str, Any]:  # Any: the arguments of `SharedMap`
+        """Return the arguments that all handles of a map share.
+
+        Raises:
+            ConfigError: the name is invalid.
+        """
+        is_name = isinstance(name, str) and 1 <= len(name) <= PATTERN_MAX and HIDDEN not in name
+        rule = f"must be 1 to {PATTERN_MAX} characters, without NUL"
+        require(is_name and name.encode(errors="ignore").decode() == name, "map name", name, rule)
+        return {
+            "name": plain_text(name),
+            "processors": self.processors,
+            "database": self._databases.get(name),
+            "key_bytes_max": self.config.limits.key_bytes_max,
+        }
+
+    def _on_enter(self) -> None:
+        """Start what the settings ask for. This runs at the first call of each process."""
+        if not self._is_set_up:
+            self._is_set_up = True
+            try:
+                run_setup(self.config.setup or "", self.node)
+            except BaseException:
+                self._is_set_up = False
+                raise
+        if self.config.resp_bind or self.config.http_bind:
+            from cache.ports.roles import Roles
+
+            self.roles = self.roles or Roles(self)
+            self.roles.start()
+
+    async def start(self) -> None:
+        """Open the files now, so that wrong settings show at once, and begin to flush queued writes."""
+        await self.backend.run(ReadSettings(AT))
+        if self._home is not None:
+            await self._home.settle()
+        if self.roles is not None:
+            await self.roles.wait_for_first_attempt()
+
+    def _background_loop(self) -> asyncio.AbstractEventLoop:
+        from cache.background import loop_thread
+
+        loop_thread().adopt_storing(self)  # A script flushes its queued writes when it ends.
+        return loop_thread().loop()
+
+    async def _keep_flushing(self) -> None:
+        await asyncio.gather(
+            *(one.flusher.run() for one in self._databases.values() if one.config.write)
+        )
+
+    async def _flush(self) -> None:
+        with suppress(TimeoutError):
+            async with time_limit(self.config.leave_timeout / 2):
+                await asyncio.gather(*(one.finish() for one in self._databases.values()))
+
+    async def close(self) -> None:
+        """Flush queued writes if their databases take them, and leave the store. Idempotent."""
+        with anyio_shield():
+            try:
+                if self.roles is not None:
+                    await self.roles.stop()
+                if self._node is not None:
+                    await self._node.release()
+                if self._home is not None and self._home.is_running and not self.backend.is_closed:
+                    with suppress(
+                        CacheError
+                    ):  # The writes stay in the store, for the next process.
+                        await self._home.run(self._flush, self.config.leave_timeout)
+            finally:
+                await self.backend.close()
+                if self._home is not None:
+                    self._home.loop = None
+
+
+class HostCache(SharedMap[V], ConnectedCache[V]):
+    """A map in the store of this host. `cache.open("cluster://siblings/NAME")` returns it.
+
+    It needs no start and no shutdown, and works from any thread, event loop or forked child.
+
+    Args:
+        config: the settings, with `Siblings` and without `peers`.
+        name: the map's name.
+        ttl: default time to live.
+        serializer: converts values to bytes.
+        near_cache: has no effect, because every read is local.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        name: str,
+        *,
+        ttl: Ttl = DEFAULT,
+        serializer: Serializer | None = None,
+        near_cache: object = None,
+    ) -> None:
+        self.config = config
+        self._host = Host(config)
+        super().__init__(
+            self._host.backend, **self._host.settings_of(name), ttl=ttl, serializer=serializer
+        )
+
+    def __repr__(self) -> str:
+        state = " closed" if self._host.backend.is_closed else ""
+        return f"<HostCache {self.name!r} of {self._host.app!r}{state}>"
+
+    @property
+    def loop(self) -> None:
+        """None, because the cache belongs to no event loop."""
+
+    @property
+    def node(self) -> HostNode:
+        """The host as a member: further maps, and the consistent structures.
+
+        Raises:
+            ClosedError: the cache was closed.
+        """
+        if self._host.backend.is_closed:
+            raise ClosedError(f"{self!r}: enter it again with `async with`, or open a new cache")
+        return self._host.node
+
+    async def open(self) -> Self:
+        """Open the store now instead of at the first call, and return this cache.
+
+        Raises:
+            ConfigError: the folder cannot be used, or workers of an older release are running.
+        """
+        await self._host.start()
+        return self
+
+    def _reopen(self) -> None:
+        self._host.backend.reopen()
+
+    async def close(self) -> None:
+        """Flush queued writes, and close this cache. The entries stay in the store. Idempotent."""
+        await self._host.close()
+
+
+def _check(config: ClusterConfig) -> None:
+    for name in ("member_quorum", "min_members", "write_quorum", "read_quorum"):
+        value = getattr(config, name)
+        rule = "counts hosts, and without peers= there is only one; leave this option out"
+        require((value or 1) == 1, name, value, rule)
+    rule = (
+        "is not for siblings; run `cache node --admit ask`, and connect the workers with client://"
+    )
+    require(config.admit == "all", "admit", config.admit, rule)
+
+
+def _upgrade(config: ClusterConfig, files: Files, is_first: bool) -> None:
+    """Take over what the workers of an older release have left. Only a store's first process does this."""
+    upgrades = importlib.import_module("cache.upgrades.first_start")  # It lies above this layer.
+    siblings: Any = config.discovery  # Any: see `Host`
+    directory, kept = siblings.directory, config.dump_dir or config.data_dir
+    upgrades.take_over(
+        files,
+        siblings.app,
+        directory and Path(directory),
+        kept and Path(kept),
+        config.dump_lifetime if is_first else None,
+    )
+
+
+def run_setup(where: str, node: object) -> None:
+    """Call the function at "module:function" with a node.
+
+    Raises:
+        ConfigError: it cannot be imported or called, or is async.
+    """
+    module_name, _, function_name = where.partition(":")
+    try:
+        function = getattr(importlib.import_module(module_name), function_name)
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(f"setup={where!r}: {error}") from error
+    if not callable(function):
+        raise ConfigError(f"setup={where!r}: cannot be called; give a function that takes the node")
+    if function(node) is not None:
+        raise ConfigError(f"setup={where!r}: must be a plain function that returns nothing")

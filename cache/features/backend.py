@@ -1,0 +1,82 @@
+"""`Backend`, all that a feature needs from the place where its operations run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol, TypeVar
+
+from cache.features.drivers import Tasks
+from cache.keys import Key
+from cache.store.operation import At, Operation
+from cache.store.policies import Rules
+
+R = TypeVar("R")
+
+
+class Backend(Protocol):
+    """Runs operations, and lets a caller follow changes. Its coroutines work under both drivers."""
+
+    timeout: float
+    """Seconds that a call may wait for others to get out of its way."""
+
+    tasks: Tasks
+    """Owns the work that outlasts a call."""
+
+    @property
+    def name(self) -> str:
+        """The name of this process for others."""
+        ...
+
+    def locate(self, name: str, key: bytes) -> At:
+        """Return the address of an encoded key of a map."""
+        ...
+
+    def parts(self, name: str) -> Sequence[At]:
+        """Return addresses whose operations together reach all keys of a map."""
+        ...
+
+    def part_of(self, at: At) -> int:
+        """Return a number that is equal for the keys that one operation can reach."""
+        ...
+
+    def peek(self, name: str, key: Key) -> bytes | None:
+        """Return a key's encoded value, None if it is absent, or `UNKNOWN` if that would take a wait."""
+        ...
+
+    async def run(self, operation: Operation[R]) -> R:
+        """Run an operation once.
+
+        Raises:
+            RejectedError: it was not applied.
+            IndeterminateError: it may have been applied.
+            ClosedError: the backend was closed.
+        """
+        ...
+
+    def send(self, operation: Operation[R]) -> None:
+        """Run an operation that gives up a lease. Nobody learns of a failure, because the lease also ends."""
+        ...
+
+    def marks(self, *places: At) -> Mapping[At, int]:
+        """Return the state of addresses, for a later `wait`. Take it before the operation that looks."""
+        ...
+
+    async def wait(self, marks: Mapping[At, int], seconds: float) -> None:
+        """Wait until an operation has signalled one of the addresses since `marks`. It may return sooner."""
+        ...
+
+    def monotonic(self) -> float:
+        """Return the clock of waits and timeouts."""
+        ...
+
+    def now(self) -> float:
+        """Return the clock of leases."""
+        ...
+
+    def rules(self, name: str) -> Rules:
+        """Return the policy of a map."""
+        ...
+
+    def check_size(self, size: int) -> None:
+        """Raise `CodecError` if a value of this many bytes is too large for any store."""
+        ...

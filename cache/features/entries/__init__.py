@@ -1,0 +1,1 @@
+"""Entries by key: reads, writes, counters and batches."""

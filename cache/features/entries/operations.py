@@ -1,0 +1,200 @@
+"""The operations on the entries of single keys. A `ttl` of None stands for that of the map's policy."""
+
+from __future__ import annotations
+
+import math
+import sys
+from typing import Any, Literal
+
+from cache.codec import decode_counter, decode_value, encode_value
+from cache.errors import CodecError, WrongTypeError
+from cache.keys import add_whole
+from cache.store.operation import Operation, R
+from cache.store.rows import Entry, Rows
+
+
+class Get(Operation[tuple[Entry | None, float]], frozen=True):
+    """Returns a key's entry, and the time."""
+
+    is_use: bool = True
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> tuple[Entry | None, float]:
+        entry = rows.get(self.at, now)
+        if entry is not None and self.is_use:
+            rows.use(self.at, now)
+        return entry, now
+
+
+class Renew(Operation[None], frozen=True):
+    """Restarts an entry's idle time."""
+
+    def apply(self, rows: Rows, now: float) -> None:
+        if (entry := rows.get(self.at, now)) is not None:
+            rows.touch(self.at, entry, entry.expiry, now)
+
+
+class Touch(Operation[bool], frozen=True):
+    """Gives an entry a new time to live, and returns whether it is present."""
+
+    ttl: float | None
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        if (entry := rows.get(self.at, now)) is not None:
+            rows.touch(self.at, entry, rows.expiry(self.at[0], self.ttl, now), now)
+        return entry is not None
+
+
+class Forget(Operation[bool], frozen=True):
+    """Removes an entry from the cache alone, and returns whether it was present."""
+
+    keeps_load: bool = False
+    removes = True
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        if not self.keeps_load:
+            return rows.remove(self.at, now) is not None
+        entry = rows.get(self.at, now)
+        return entry is not None and rows.remove_each(self.at[0], [entry], "removed", now) > 0
+
+
+class Edit(Operation[R], frozen=True):
+    """A change that a database behind the map must learn of. It calls only `get`, `put` and `remove`."""
+
+    is_edit = True
+
+
+class Put(Edit[bool], frozen=True):
+    """Stores a value, whatever the key holds."""
+
+    value: bytes
+    ttl: float | None
+    tags: tuple[str, ...]
+
+    def try_alone(self, rows: Rows, now: float) -> bool:
+        return not self.tags and rows.put_plain(
+            self.at, self.value, rows.expiry(self.at[0], self.ttl, now), now
+        )
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        rows.put(self.at, self.value, rows.expiry(self.at[0], self.ttl, now), self.tags, now)
+        return True
+
+
+Condition = Literal["always", "absent", "present", "version", "equal"]
+
+
+class PutIf(Edit[tuple[bool, bytes | None]], frozen=True):
+    """Stores a value if a condition holds. Returns whether it did, and the earlier value."""
+
+    value: bytes
+    ttl: float | None
+    tags: tuple[str, ...]
+    condition: Condition
+    expected: int | bytes | None = None
+    keep_ttl: bool = False
+
+    def apply(self, rows: Rows, now: float) -> tuple[bool, bytes | None]:
+        held = rows.get(self.at, now)
+        if holds := self._holds(held):
+            expiry = (
+                held.expiry if held and self.keep_ttl else rows.expiry(self.at[0], self.ttl, now)
+            )
+            rows.put(self.at, self.value, expiry, self.tags, now)
+        return holds, held.value if held and self.condition == "always" else None
+
+    def _holds(self, held: Entry | None) -> bool:
+        match self.condition, self.expected:
+            case "always", _:
+                return True
+            case "absent", _:
+                return held is None
+            case "version", version:
+                return held is not None and held.version == version
+            case "equal", bytes(expected):
+                return held is not None and is_same(held.value, expected)
+            case _:
+                return held is not None
+
+
+class Remove(Edit[bytes | None], frozen=True):
+    """Removes a key. Returns None if it was absent, and otherwise its value, or nothing but b""."""
+
+    returns_value: bool = False
+    removes = True
+
+    def apply(self, rows: Rows, now: float) -> bytes | None:
+        entry = rows.remove(self.at, now)
+        return None if entry is None else entry.value if self.returns_value else b""
+
+
+class Increment(Edit[float | None], frozen=True):
+    """Adds to a number and returns the sum, or None for an absent key without `initial`."""
+
+    delta: float
+    initial: float | None
+    ttl: float | None
+
+    def apply(self, rows: Rows, now: float) -> float | None:
+        if (held := rows.get(self.at, now)) is not None:
+            start, expiry = decode_counter(held.value), held.expiry
+        elif self.initial is None:
+            return None
+        else:
+            start, expiry = self.initial, rows.expiry(self.at[0], self.ttl, now)
+        is_whole = type(self.delta) is int and type(self.initial) is not float
+        total = add_whole(start, int(self.delta)) if is_whole else _add_float(start, self.delta)
+        rows.put(
+            self.at, encode_value(total), expiry, held.tags if held and held.terms else (), now
+        )
+        rows.use(self.at, now)
+        return total
+
+
+class Edits(Edit[list[Any]], frozen=True):  # Any: the results of the operations
+    """Runs edits of one part together."""
+
+    operations: list[Edit[Any]]
+
+    def apply(self, rows: Rows, now: float) -> list[Any]:
+        return [operation.apply(rows, now) for operation in self.operations]
+
+
+class Removals(Edits, frozen=True):
+    """Runs `Remove` operations of one part together."""
+
+    removes = True
+
+
+def _add_float(start: object, delta: float) -> float:
+    if isinstance(start, bool) or not isinstance(start, (int, float)):
+        raise WrongTypeError(f"incr needs a number, the key holds {type(start).__name__}")
+    total = float(start) + delta if abs(start) <= sys.float_info.max else math.inf
+    if not math.isfinite(total):
+        raise WrongTypeError("incr would leave the range of finite numbers; nothing was changed")
+    return total
+
+
+def is_same(encoded: bytes, expected: bytes) -> bool:
+    """Return whether two encoded values are equal, including their types. The order of a dict is ignored."""
+    if encoded == expected:
+        return True
+    try:
+        return _is_same(decode_value(encoded), decode_value(expected))
+    except CodecError:
+        return False  # An operation does not know the serializer, so only equal bytes count.
+
+
+def _is_same(one: object, other: object) -> bool:
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, dict) and isinstance(other, dict):
+        return len(one) == len(other) and all(
+            key in other and _is_same(value, other[key]) for key, value in one.items()
+        )
+    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
+        return len(one) == len(other) and all(map(_is_same, one, other))
+    # Python's `==` takes {1} for {True}, and the two instants of a repeated hour for one.
+    if isinstance(one, (str, int, float)):
+        return one == other
+    return encode_value(one) == encode_value(other)

@@ -1,0 +1,138 @@
+"""The methods of a map that read by key."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+from cache.entries import ABSENT, UNKNOWN, CacheEntry
+from cache.errors import CodecError, RejectedError
+from cache.features.drivers import is_blocking
+from cache.features.entries.operations import Get, Renew
+from cache.features.entries.options import format_version
+from cache.features.handle import Handle
+from cache.features.loads.loader import Loader
+from cache.interface import V
+from cache.keys import K, Key, check_keys
+from cache.store.operation import At
+from cache.store.rows import VERSIONS_PER_SECOND, Entry
+
+SLICE: Final = 4096
+"""Keys that a call handles before other tasks get a turn."""
+
+
+class Reads(Handle[V]):
+    """Reads of one key or many."""
+
+    def read_here(self, key: Key, default: object = None) -> Any:  # Any: a value of the map
+        """Return what `get` would, or `UNKNOWN` if that takes a wait. Any thread may call this."""
+        encoded = self._backend.peek(self.name, key)
+        if encoded is None:
+            if self._loads_rows:
+                return UNKNOWN
+        elif encoded is UNKNOWN:
+            return UNKNOWN
+        else:
+            try:
+                value = self._decode(encoded)
+            except CodecError as error:
+                self._unusable.count_unreadable(error)
+            else:
+                self._hits += 1
+                return value
+        self._misses += 1
+        return default
+
+    async def get(  # Any: a value of the map
+        self, key: Key, default: Any = None, *, max_staleness: float | None = None
+    ) -> Any:
+        value = self.read_here(key, default)
+        return self._counted(await self._read(key), default) if value is UNKNOWN else value
+
+    async def _peek(self, key: Key, default: object) -> object:
+        value = self.read_here(key, default)
+        return self._counted(await self._cached(key), default) if value is UNKNOWN else value
+
+    async def _peek_again(self, key: Key, default: object) -> object:
+        return self._decoded(await self._cached(key), default)
+
+    def _counted(self, encoded: bytes | None, default: object) -> object:
+        if (value := self._decoded(encoded, ABSENT)) is ABSENT:
+            self._misses += 1
+            return default
+        self._hits += 1
+        return value
+
+    async def _cached(self, key: Key) -> bytes | None:
+        """Return a key's encoded value, and load nothing from the map's database."""
+        if (encoded := self._backend.peek(self.name, key)) is not UNKNOWN:
+            return encoded
+        entry, _ = await self._entry(self._at(key))
+        return None if entry is None else entry.value
+
+    async def _read(self, key: Key) -> bytes | None:
+        encoded = await self._cached(key)
+        if encoded is None and self._database is not None and self._loads_rows:
+            return await Loader(self._backend, self._at(key)).row(self._database)
+        return encoded
+
+    async def _entry(self, at: At) -> tuple[Entry | None, float]:
+        entry, now = await self._backend.run(Get(at))
+        if entry is not None and entry.deadline < entry.expiry:
+            if entry.deadline - now <= self._backend.rules(self.name).max_idle:
+                with suppress(RejectedError):  # The entry only expires sooner.
+                    await self._backend.run(Renew(at))
+        return entry, now
+
+    async def _loaded_entry(self, key: Key) -> tuple[Entry | None, float]:
+        """Return a key's entry and the time. A row that cannot stay in the cache has the version 0."""
+        at = self._at(key)
+        entry, now = await self._entry(at)
+        if entry is None and self._loads_rows and (encoded := await self._read(key)) is not None:
+            entry, now = await self._entry(at)
+            entry = entry or Entry(0, at[1], encoded, math.inf, math.inf, 0, None)
+        return entry, now
+
+    async def get_entry(self, key: Key) -> CacheEntry[V] | None:
+        return self._described(*await self._loaded_entry(key))
+
+    async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
+        return self._described(*await self._entry(self._at(key)))
+
+    def _described(self, entry: Entry | None, now: float) -> CacheEntry[Any] | None:
+        value = self._counted(None if entry is None else entry.value, ABSENT)
+        if entry is None or value is ABSENT:
+            return None
+        age = max(0.0, now - entry.version / VERSIONS_PER_SECOND)
+        return CacheEntry(
+            value, entry.expiry - now, format_version(entry.version), age, len(entry.value)
+        )
+
+    async def exists(self, key: Key) -> bool:
+        return await self._read(key) is not None
+
+    async def ttl(self, key: Key) -> float | None:
+        entry, now = await self._backend.run(Get(self._at(key), is_use=False))
+        return None if entry is None else entry.expiry - now
+
+    async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        found: dict[K, Any] = {}
+        unknown: dict[K, bytes | None] = {}
+        read = self.read_here
+        for count, key in enumerate(check_keys(keys), 1):
+            if (value := read(key, ABSENT)) is UNKNOWN:
+                unknown[key] = await self._cached(key)
+            elif value is not ABSENT:
+                found[key] = value
+            if not count % SLICE:
+                await is_blocking()
+        if unknown and self._database is not None and self._loads_rows:
+            absent = {self._at(key): key for key, encoded in unknown.items() if encoded is None}
+            rows = await Loader.rows(self._backend, list(absent), self._database)
+            unknown |= {absent[at]: encoded for at, encoded in rows.items()}
+        for key, encoded in unknown.items():
+            if (value := self._counted(encoded, ABSENT)) is not ABSENT:
+                found[key] = value
+        return found

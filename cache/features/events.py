@@ -1,0 +1,154 @@
+"""Entry events: a reader of a map's change logs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Final, Literal, get_args
+
+from msgspec.msgpack import Decoder
+
+from cache.codec import decode_key, encode_key, key_starts
+from cache.errors import ConfigError
+from cache.features.backend import Backend
+from cache.features.streams import FETCH, Stream, pack_position, unpack_position
+from cache.keys import Key
+from cache.store.eviction import Purge
+from cache.store.operation import At, Operation
+from cache.store.records import Message
+from cache.store.rows import CHANGES, FOLLOWERS, Rows
+
+EventKind = Literal["created", "updated", "removed", "expired", "evicted", "invalidated"]
+KINDS: Final[tuple[EventKind, ...]] = get_args(EventKind)
+
+LINGER_SECONDS: Final = 60.0
+"""Seconds for which changes are logged after a reader has left, so that it can resume."""
+
+_change = Decoder(tuple[EventKind, bytes, bytes]).decode
+
+
+@dataclass(frozen=True, slots=True)
+class EntryEvent:
+    """A change of one entry."""
+
+    kind: EventKind
+    key: Key
+    value: Any  # Any: a value of the map
+    """The new value, or the last value of an entry that is gone. None without `include_value`."""
+
+
+@dataclass(frozen=True, slots=True)
+class EventsMissed:
+    """Events were lost at this point in the stream."""
+
+    count: int | None
+    """The number of lost events. None means that it is unknown and may be zero."""
+
+
+class Follow(Operation[bytes], frozen=True):
+    """Logs a part's changes for a reader, and returns the end of that log."""
+
+    reader: bytes
+
+    def apply(self, rows: Rows, now: float) -> bytes:
+        return rows.follow(self.at[0], self.reader, now)
+
+
+class Unfollow(Operation[None], frozen=True):
+    """Lets the log end, unless another reader follows it."""
+
+    reader: bytes
+
+    def apply(self, rows: Rows, now: float) -> None:
+        rows.records.put(FOLLOWERS + self.at[0], self.reader, b"", deadline=now + LINGER_SECONDS)
+
+
+class ReadChanges(Operation[tuple[list[Message], bool, bool]], frozen=True):
+    """Returns the next changes, whether the reader is known, and whether entries have expired."""
+
+    reader: bytes
+    after: bytes
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> tuple[list[Message], bool, bool]:
+        name = self.at[0]
+        is_known = rows.records.get(FOLLOWERS + name, self.reader, now) is not None
+        return rows.logs.read(CHANGES + name, self.after, FETCH), is_known, rows.has_due(now)
+
+
+class EntryEvents(Stream[EntryEvent | EventsMissed]):
+    """The events of a map's entries, from `Cache.events`. Use `async with`, then `async for`.
+
+    The events of one key arrive once each, and in order. Different keys have no order. A reader that falls
+    behind gets `EventsMissed` before any later event.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        name: str,
+        decode: Callable[[bytes], object],
+        *,
+        kinds: Iterable[EventKind] | None,
+        key: Key | None,
+        prefix: str | None,
+        include_value: bool,
+        after: str | None,
+    ) -> None:
+        super().__init__(backend, backend.parts(name))
+        self._kinds = KINDS if kinds is None else tuple(kinds)
+        if not self._kinds or any(kind not in KINDS for kind in self._kinds):
+            raise ConfigError(f"kinds={self._kinds!r}: give one or more of {KINDS}")
+        if key is not None and prefix is not None:
+            raise ConfigError("key and prefix: give one of them")
+        self._name = name
+        self._key = None if key is None else encode_key(key)
+        self._starts = key_starts((prefix or "").encode())
+        self._decode = decode if include_value else None
+        self._read: dict[At, bytes] = {}
+        """For each log: the place of the last message that the application has read."""
+        if after is not None:
+            places = unpack_position(after, list[bytes], "the `token` of an earlier stream")
+            if len(places) != len(self._places) or any(len(place) != 20 for place in places):
+                raise ConfigError(f"after={after!r:.80}: give the `token` of a stream of this map")
+            self._read = dict(zip(self._places, places, strict=True))
+
+    def __repr__(self) -> str:
+        return f"<EntryEvents of {self._name!r}>"
+
+    @property
+    def token(self) -> str:
+        """The position after the last event that was read, for `events(after=…)`."""
+        return pack_position([self._read.get(at, b"") for at in self._places])
+
+    async def _open(self, at: At) -> bytes:
+        return self._read.setdefault(at, await self._backend.run(Follow(at, self._id)))
+
+    def _leave(self, at: At) -> None:
+        self._backend.send(Unfollow(at, self._id))
+
+    async def _fetch(self, at: At, after: bytes) -> list[Message]:
+        while True:
+            messages, is_known, has_due = await self._backend.run(ReadChanges(at, self._id, after))
+            if not is_known and self._state == "open":  # The log begins anew, which shows as a gap.
+                await self._backend.run(Follow(at, self._id))
+            elif has_due and not messages:
+                await self._backend.run(Purge(at))
+            else:
+                return messages
+
+    def _take(self, at: At, message: Message) -> EntryEvent | EventsMissed | None:
+        if message.missed != 0:
+            self._queue.appendleft((at, message._replace(missed=0)))
+            return EventsMissed(message.missed)
+        self._read[at] = message.place
+        if not message.value:  # The first message of a log only names it.
+            return None
+        kind, key, value = _change(message.value)
+        if (
+            kind not in self._kinds
+            or self._key not in (None, key)
+            or not key.startswith(self._starts)
+        ):
+            return None
+        return EntryEvent(kind, decode_key(key), self._decode and self._decode(value))

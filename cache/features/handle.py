@@ -1,0 +1,134 @@
+"""`Handle`: the state and the encoding that all features of one map share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from cache.codec import check_key, decode_value, encode_key, naming_key
+from cache.durations import DEFAULT, Default, parse_ttl
+from cache.errors import (
+    BatchError,
+    ClosedError,
+    CodecError,
+    ConfigError,
+    IndeterminateError,
+    RejectedError,
+)
+from cache.features.backend import Backend
+from cache.interface import Cache, V
+from cache.keys import Key, Ttl
+from cache.serializers import Serializer
+from cache.store.operation import At, Operation
+from cache.unusable_values import Unusable
+from cache.values import ValueCodec
+
+if TYPE_CHECKING:
+    from cache.features.stores.database import Database
+
+R = TypeVar("R")
+
+
+class Handle(Cache[V]):
+    """One map on one backend.
+
+    Args:
+        backend: runs the operations.
+        name: the map's name.
+        ttl: the default time to live. With `DEFAULT`, that of the map's policy applies.
+        serializer: converts values to bytes.
+        database: the map's store, if this process has one.
+        key_bytes_max: the limit of an encoded key.
+    """
+
+    copies_values = True
+    """Whether each read returns a new object."""
+
+    _runs_in_any_thread = True
+
+    def __init__(
+        self,
+        backend: Backend,
+        name: str,
+        *,
+        ttl: Ttl = DEFAULT,
+        serializer: Serializer | None = None,
+        database: Database | None = None,
+        key_bytes_max: int = 64 << 10,
+    ) -> None:
+        self.name = name
+        self._backend = backend
+        self._database = database
+        self._loads_rows = database is not None and database.config.read
+        self._key_bytes_max = key_bytes_max
+        self._default_ttl: float | None = None
+        self._default_ttl = self._seconds(ttl)
+        codec = ValueCodec(serializer, name)
+        self._encode_value, self._decode = codec.encode, codec.decode
+        self._unusable = Unusable(name)
+        self._hits = self._misses = self._sets = self._deletes = 0
+
+    def _at(self, key: Key) -> At:
+        encoded = encode_key(key)
+        if len(encoded) > self._key_bytes_max:
+            check_key(encoded, self._key_bytes_max)
+        return self._backend.locate(self.name, encoded)
+
+    def _seconds(self, ttl: Ttl) -> float | None:
+        """Return a time to live in seconds, or None for that of the map's policy."""
+        if type(ttl) in (int, float) and 0 < ttl < 1e300:  # type: ignore[operator]  # a number
+            return ttl  # type: ignore[return-value]
+        return self._default_ttl if isinstance(ttl, Default) else parse_ttl(ttl) or math.inf
+
+    def _encode(self, key: Key | None, value: object) -> bytes:
+        try:
+            encoded = self._encode_value(value)
+            self._backend.check_size(len(encoded))
+        except CodecError as error:
+            raise naming_key(key, error) from error
+        return encoded
+
+    def _decoded(self, encoded: bytes | None, default: object) -> Any:  # Any: a value of the map
+        """Return a value, or `default` if it is absent or unreadable."""
+        return self._unusable.read(self._decode, encoded, default)
+
+    def _as_read(self, value: object) -> object:
+        return self._decode(self._encode(None, value))
+
+    def _needs_types(self) -> bool:
+        return self._decode is decode_value
+
+    async def _edit(self, operation: Operation[R]) -> R:
+        """Run an operation that changes a key, through the map's database if it has one."""
+        if self._database is None:
+            return await self._backend.run(operation)
+        (outcome,) = await self._database.edit([operation])
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome  # type: ignore[no-any-return]
+
+
+def raise_failed(failed: Sequence[tuple[Key, Exception]], count: int, what: str) -> None:
+    """Raise the error of a call with `count` keys or operations, if any of them has failed.
+
+    Raises:
+        RejectedError, ClosedError: nothing was applied.
+        BatchError: something was, or may have been.
+    """
+    if not failed:
+        return
+    first = failed[0][1]
+    is_rejection = isinstance(first, (RejectedError, ClosedError, ConfigError))
+    if count == 1 or (
+        len(failed) == count
+        and is_rejection
+        and all(type(error) is type(first) for _, error in failed)
+    ):
+        raise first
+    named = "; ".join(f"{key!r}: {error}" for key, error in failed[:3])
+    errors: dict[Key, Exception] = {}
+    for key, error in failed:
+        if key not in errors or isinstance(error, IndeterminateError):
+            errors[key] = error
+    raise BatchError(f"{len(failed)} of {count} {what} failed: {named}", errors) from first

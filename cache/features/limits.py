@@ -1,0 +1,37 @@
+"""The operation of a rate limit."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cache.codec import decode_value, encode_value
+from cache.features.entries.operations import Edit
+from cache.sliding_window import Verdict, slide
+from cache.store.rows import Rows
+
+
+class Hit(Edit[Verdict], frozen=True):
+    """Counts a hit in a sliding window if the limit allows it.
+
+    Instants count from the entry's first hit, and its time to live shows how long ago the last one was. So a
+    copy of the entry needs no clock in common with the original.
+    """
+
+    limit: int
+    window: float
+    cost: int
+
+    def apply(self, rows: Rows, now: float) -> Verdict:
+        held = rows.get(self.at, now)
+        stored: Any = (
+            () if held is None else decode_value(held.value)
+        )  # Any: the limiter's own hits
+        instant = (
+            stored[-1][0] + max(0.0, self.window - (held.expiry - now)) if held and stored else 0.0
+        )
+        verdict, hits = slide(stored, instant, limit=self.limit, window=self.window, cost=self.cost)
+        if hits:
+            rows.put(self.at, encode_value([list(hit) for hit in hits]), now + self.window, (), now)
+        if hits or held:
+            rows.use(self.at, now)  # A denied hit, too, shows that the count matters.
+        return verdict

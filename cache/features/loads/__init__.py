@@ -1,0 +1,1 @@
+"""Loads: one caller makes a missing value, and the others wait for it."""

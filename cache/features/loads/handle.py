@@ -1,0 +1,109 @@
+"""`get_or_set` of a map."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable
+from typing import Any
+
+from cache.cached_factory import is_counted
+from cache.durations import DEFAULT, Default
+from cache.entries import ABSENT
+from cache.errors import CacheError, CodecError
+from cache.features.entries.reads import Reads
+from cache.features.loads.loader import Loader, Made
+from cache.features.loads.operations import BeginLoad, BeginOwnLoad
+from cache.flights import Factory, Loaded, check_factory
+from cache.interface import V
+from cache.keys import Key, Ttl, check_tags
+from cache.sharing import check_reusable
+from cache.store.operation import At
+from cache.unusable_values import LoadResult
+
+
+class Loads(Reads[V]):
+    """Runs one load of a key for all processes."""
+
+    async def get_or_set(
+        self,
+        key: Key,
+        factory: Factory[V],
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        min_ttl: float = 0.0,
+    ) -> V:
+        """Return the value of `key`. If it is absent, call `factory`, then store and return the result.
+
+        One caller among all processes runs `factory`. If its process dies, another caller takes over at once.
+        If it takes over 30 seconds, one more caller runs it beside the first. If `factory` raises, callers in
+        other processes get the same exception if its class is known and it holds plain data, and otherwise
+        `LoaderError`. `Cache.get_or_set` has the arguments.
+        """
+        seconds, checked = self._seconds(ttl), check_tags(tags) if tags else ()
+        encoded = await self._cached(key) if min_ttl <= 0 else None
+        value: Any = (self._counted if is_counted(factory) else self._decoded)(encoded, ABSENT)
+        if value is not ABSENT:
+            return value  # type: ignore[no-any-return]
+        at = self._at(key)
+        begin = BeginOwnLoad if self._database is None else BeginLoad
+
+        async def make(blocks: bool) -> Made:
+            if (row := await self._row_for_factory(at, seconds, checked)) is not None:
+                return row
+            made = check_factory(factory)()
+            if inspect.isawaitable(made):
+                if blocks:
+                    getattr(made, "close", lambda: None)()
+                    raise CacheError(
+                        "a factory of a SyncCache must not be async; use the async cache for it"
+                    )
+                made = await made
+            return self._made(
+                key, made if isinstance(made, Loaded) else Loaded(made), seconds, checked
+            )
+
+        while value is ABSENT:
+            loader = Loader(self._backend, at, key)
+            found = await loader.load(
+                make, begin, tags=checked, min_ttl=min_ttl, unreadable=encoded
+            )
+            if isinstance(found, LoadResult):
+                value = found.take(self._decode, min_ttl)
+                # A load of a plain read has not decoded its row.
+                value = self._decode(found.raw or b"") if value is ABSENT else value
+            else:
+                encoded = found
+                value = self._decoded(encoded, ABSENT)
+        return value  # type: ignore[no-any-return]
+
+    async def _row_for_factory(
+        self, at: At, seconds: float | None, tags: tuple[str, ...]
+    ) -> Made | None:
+        """Return the key's row in the map's database, or None if the factory is to run."""
+        if self._database is None or not self._loads_rows:
+            return None
+        await self._database.flush_delete(at)  # The factory could still read that row.
+        row = await self._database.load(at)
+        if row.result is None:
+            return None
+        return Made(
+            row.result, seconds if row.ttl is None else row.ttl, check_tags((*tags, *row.tags))
+        )
+
+    def _made(
+        self, key: Key, loaded: Loaded[Any], seconds: float | None, tags: tuple[str, ...]
+    ) -> Made:
+        """Return a loaded value as later reads return it, or unchanged if it cannot be stored."""
+        check_reusable(loaded.value)
+        tags = loaded._tags_with(tags)
+        try:
+            encoded = self._encode(key, loaded.value)
+            result = LoadResult(self._decode(encoded), encoded, is_unstored=not loaded.store)
+        except CodecError as error:
+            self._unusable.count_unstorable(error)
+            result = LoadResult(loaded.value, None, error)
+        self._sets += result.raw is not None and loaded.store
+        return Made(
+            result, seconds if isinstance(loaded.ttl, Default) else self._seconds(loaded.ttl), tags
+        )

@@ -1,0 +1,180 @@
+"""The operations of a load.
+
+A running load is a record beside its key. Every write or removal of the key removes that record, and with it
+the right to store the result. An invalidation of tags goes into a log, which a load checks when it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import Struct
+from msgspec.msgpack import Decoder, encode
+from msgspec.structs import replace
+
+from cache.store.operation import At, Operation
+from cache.store.rows import LOADS, Rows
+
+LEASE: Final = 30.0
+"""Seconds for which others wait for a load of a live process. Then one of them loads, too."""
+
+RIGHT_SECONDS: Final = 86_400.0
+"""Seconds after which a load's record is removed, because its process may have died."""
+
+OUTCOMES: Final = "outcomes:"
+OUTCOME_SECONDS: Final = 5.0
+"""The space and the lifetime of errors and unstored values, which waiting processes fetch."""
+
+INVALIDATIONS: Final = "invalidations:"
+INVALIDATIONS_MAX: Final = 4096
+"""The log of invalidated tags, and its length. A load that outlasts more is not stored."""
+
+
+class Load(Struct, frozen=True, array_like=True):
+    """The record of a running load."""
+
+    right: int
+    """Identifies the right to store. It stays the same when another caller takes over after the lease."""
+    attempt: int
+    holder: int
+    lease_end: float
+    tags: tuple[str, ...]
+    invalidations: bytes
+    """The end of the log of invalidations when the load began."""
+    is_awaited: bool = False
+
+
+class Found(Struct, frozen=True):
+    """The key has a value."""
+
+    value: bytes
+
+
+class Granted(Struct, frozen=True):
+    """The caller loads."""
+
+    right: int
+
+
+class Running(Struct, frozen=True):
+    """Another caller loads."""
+
+    attempt: int
+    is_here: bool
+    lease_left: float
+
+
+class Outcome(Struct, frozen=True, array_like=True):
+    """How the awaited load has ended, if it has stored nothing."""
+
+    value: bytes | None
+    error: bytes | None
+
+
+_load = Decoder(Load).decode
+_outcome = Decoder(Outcome).decode
+_tags = Decoder(list[str]).decode
+
+
+class BeginLoad(Operation[Found | Granted | Running | Outcome], frozen=True):
+    """Takes the right to load a key, unless it has a value or somebody else has that right."""
+
+    attempt: int
+    tags: tuple[str, ...] = ()
+    min_ttl: float = 0.0
+    unreadable: bytes | None = None
+    """A value that counts as absent."""
+    awaited: int = 0
+    """The attempt for which the caller has waited."""
+    replaced: int = 0
+    """An attempt for which the caller cannot wait."""
+
+    def apply(self, rows: Rows, now: float) -> Found | Granted | Running | Outcome:
+        name, key, _ = self.at
+        entry = rows.get(self.at, now)
+        if entry is not None and entry.value != self.unreadable and self.min_ttl < float("inf"):
+            if entry.expiry - now >= self.min_ttl:
+                return Found(entry.value)
+        if self.awaited and (
+            ended := rows.records.get(OUTCOMES + name, self.awaited.to_bytes(8), now)
+        ):
+            return _outcome(ended)
+        load = _running(rows, self.at, now)
+        if (
+            load is None
+            or not rows.is_alive(load.holder)
+            or _is_invalidated(rows, name, load, load.tags)
+        ):
+            load = Load(self.attempt, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
+            rows.watch(self.at)
+        elif load.lease_end > now and load.attempt != self.replaced:
+            if not load.is_awaited and load.holder != rows.caller:
+                rows.records.put(
+                    LOADS + name,
+                    key,
+                    encode(replace(load, is_awaited=True)),
+                    deadline=now + RIGHT_SECONDS,
+                )
+            return Running(load.attempt, load.holder == rows.caller, load.lease_end - now)
+        load = replace(load, attempt=self.attempt, holder=rows.caller, lease_end=now + LEASE)
+        rows.records.put(LOADS + name, key, encode(load), deadline=now + RIGHT_SECONDS)
+        return Granted(load.right)
+
+
+class BeginOwnLoad(BeginLoad, frozen=True):
+    """Begins a load by a process without the map's database. Its value would hide the row."""
+
+    is_edit = True
+
+
+class EndLoad(Operation[bool], frozen=True):
+    """Stores a loaded value if the load still may. Returns False if one of its tags was invalidated."""
+
+    right: int
+    attempt: int
+    value: bytes | None = None
+    ttl: float | None = None
+    tags: tuple[str, ...] = ()
+    stores: bool = False
+    error: bytes | None = None
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        name, load = self.at[0], _running(rows, self.at, now)
+        rows.signal(self.at)
+        if load is None or self.right not in (0, load.right):
+            return True
+        is_current = not _is_invalidated(rows, name, load, self.tags)
+        if is_current and self.stores and self.value is not None:
+            rows.put(self.at, self.value, rows.expiry(name, self.ttl, now), self.tags, now)
+        elif load.attempt == self.attempt:
+            rows.end_load(self.at)
+            if is_current and load.is_awaited and (self.value or self.error):
+                outcome = encode(Outcome(self.value, self.error))
+                rows.records.put(
+                    OUTCOMES + name,
+                    self.attempt.to_bytes(8),
+                    outcome,
+                    deadline=now + OUTCOME_SECONDS,
+                )
+        return is_current
+
+
+def note_invalidation(rows: Rows, name: str, tags: Iterable[str], now: float) -> None:
+    """Keep the running loads of a map from storing values with one of `tags`."""
+    if rows.records.count(LOADS + name, 1):
+        rows.logs.append(INVALIDATIONS + name, encode(list(tags)), now, count_max=INVALIDATIONS_MAX)
+
+
+def _running(rows: Rows, at: At, now: float) -> Load | None:
+    record = rows.records.get(LOADS + at[0], at[1], now)
+    return None if record is None else _load(record)
+
+
+def _is_invalidated(rows: Rows, name: str, load: Load, tags: tuple[str, ...]) -> bool:
+    after = load.invalidations
+    while tags and (messages := rows.logs.read(INVALIDATIONS + name, after, INVALIDATIONS_MAX)):
+        if any(one.missed != 0 or not set(tags).isdisjoint(_tags(one.value)) for one in messages):
+            return True
+        after = messages[-1].place
+    return False

@@ -1,0 +1,115 @@
+"""`SharedMap`: a map with all its features."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from cache.durations import Wait
+from cache.entries import CacheStats
+from cache.features.backend import Backend
+from cache.features.drivers import drive
+from cache.features.events import EntryEvents, EventKind
+from cache.features.limits import Hit
+from cache.features.loads.handle import Loads
+from cache.features.locks import Lock
+from cache.features.processors import Processing, Processors
+from cache.features.queries.handle import Queries
+from cache.features.topics.plain import CountListeners, Topic, TopicCounts, TopicPattern
+from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTopic
+from cache.interface import V
+from cache.keys import Key
+from cache.sliding_window import Verdict
+from cache.store.eviction import Count
+from cache.store.operation import TOPICS
+from cache.store.rows import Totals
+
+
+class SharedMap(Queries[V], Loads[V], Processing[V]):
+    """A map that all processes of a backend share. Any thread and any event loop may use it.
+
+    Every read sees all acknowledged writes, and the operations on one key are atomic. All calls may raise
+    `RejectedError` (not applied), `IndeterminateError` (may have been applied) or `CodecError`.
+    """
+
+    def __init__(self, backend: Backend, name: str, processors: Processors, **options: Any) -> None:
+        # Any: the options of `Handle`.
+        super().__init__(backend, name, **options)
+        self._processors = processors
+
+    def __repr__(self) -> str:
+        return f"<map {self.name!r} of {self._backend!r}>"
+
+    def lock(self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0, renew: bool = True) -> Lock:
+        name = f"lock of {key!r} in map {self.name!r}"
+        return Lock(self._backend, self._at(key), name, lease=lease, wait=wait, renew=renew)
+
+    def events(
+        self,
+        *,
+        kinds: Iterable[EventKind] | None = None,
+        key: Key | None = None,
+        prefix: str | None = None,
+        include_value: bool = False,
+        after: str | None = None,
+    ) -> EntryEvents:
+        return EntryEvents(
+            self._backend,
+            self.name,
+            lambda encoded: self._decoded(encoded, None),
+            kinds=kinds,
+            key=key,
+            prefix=prefix,
+            include_value=include_value,
+            after=after,
+        )
+
+    def topic(  # Any: see the overloads of `Cache.topic`
+        self,
+        name: str,
+        *,
+        reliable: bool = False,
+        capacity: int = CAPACITY,
+        capacity_bytes: int = CAPACITY_BYTES,
+    ) -> Any:
+        if reliable:
+            return ReliableTopic(
+                self._backend, name, capacity=capacity, capacity_bytes=capacity_bytes
+            )
+        return Topic(self._backend, name)
+
+    def topics(self, pattern: str = "*") -> TopicPattern:
+        return TopicPattern(self._backend, pattern)
+
+    def topic_counts(self) -> TopicCounts:
+        return drive(self._backend.run(CountListeners(self._backend.locate(TOPICS, b""))))
+
+    async def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
+        return await self._edit(Hit(self._at(key), limit, window, cost))
+
+    def stats(self) -> CacheStats:
+        """Return this handle's operation counts, and the size and the losses of the whole map."""
+        parts = [drive(self._backend.run(Count(part))) for part in self._backend.parts(self.name)]
+        totals = Totals(*map(sum, zip(*parts, strict=True)))
+        return CacheStats(
+            hits=self._hits,
+            misses=self._misses,
+            sets=self._sets,
+            deletes=self._deletes,
+            evictions=totals.evicted,
+            expired=totals.expired,
+            entries=totals.entries,
+            bytes=totals.bytes,
+            unreadable=self._unusable.unreadable,
+            unstorable=self._unusable.unstorable,
+        )
+
+    async def destroy(self) -> None:
+        """Remove every key and every index, and close this handle."""
+        for name in await self.indexes():
+            await self.remove_index(name)
+        await self.clear()
+        await self.close()
+
+    async def close(self) -> None:
+        """Do nothing, because the map's data stays, and its backend belongs to a node."""

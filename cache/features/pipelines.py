@@ -1,0 +1,156 @@
+"""`Pipeline`: collects calls of a cache, and makes them in order, each with its own outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Generic, Self, TypeVar
+
+from cache.durations import DEFAULT
+from cache.errors import ClosedError, IndeterminateError, UnavailableError
+from cache.features.drivers import is_blocking
+from cache.features.handle import raise_failed
+from cache.interface import Cache, V
+from cache.keys import Key, Ttl, check_plain_key
+
+T = TypeVar("T")
+
+# Any: in this module, the options and results of the cache's methods.
+
+
+class Pending(Generic[T]):
+    """The result of one pipelined operation, available after the pipeline's block has ended."""
+
+    __slots__ = ("_error", "_is_settled", "_value")
+
+    def __init__(self) -> None:
+        self._is_settled = False
+        self._value: T | None = None
+        self._error: Exception | None = None
+
+    def result(self) -> T:
+        """Return the result of the operation, or raise its error.
+
+        Raises:
+            ClosedError: nothing was sent, because the pipeline's block has not ended or has raised.
+            IndeterminateError: the operation may have been applied, for example in a cancelled pipeline.
+        """
+        if not self._is_settled:
+            raise ClosedError(
+                "the operation was not sent: leave the `async with` of its pipeline first"
+            )
+        if self._error is not None:
+            raise self._error
+        return self._value  # type: ignore[return-value]  # It was settled with a T, which may be None.
+
+    def _settle(self, value: T | None, error: Exception | None) -> None:
+        self._is_settled, self._value, self._error = True, value, error
+
+
+class Pipeline(Generic[V]):
+    """Collects operations, and runs them in order when the `async with` block ends.
+
+    A pipeline is not a transaction: other callers may interleave, and some operations may fail while others
+    are applied. Leaving the block raises `BatchError` if an operation failed, or `RejectedError` if all were
+    rejected. `Pending.result` gives the outcome of each. If the block raises, nothing is run.
+    """
+
+    def __init__(self, cache: Cache[V]) -> None:
+        self._cache = cache
+        self._calls: list[tuple[Key, Callable[[], Awaitable[Any]], Pending[Any]]] = []
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+        calls, self._calls = self._calls if error is None else [], []
+        failed: list[tuple[Key, Exception]] = []
+        for _, _, pending in calls:
+            pending._settle(None, UnavailableError("not tried: the pipeline was interrupted"))
+        for number, (key, call, pending) in enumerate(calls, 1):
+            pending._settle(
+                None, IndeterminateError("the pipeline was interrupted during this operation")
+            )
+            try:
+                pending._settle(await call(), None)
+            except Exception as failure:  # noqa: BLE001  # It is this operation's outcome.
+                pending._settle(None, failure)
+                failed.append((key, failure))
+            if not number % 256:
+                await is_blocking()
+        raise_failed(failed, len(calls), "operations")
+
+    def _add(
+        self, method: Callable[..., Awaitable[T]], key: Key, *arguments: Any, **options: Any
+    ) -> Pending[T]:
+        pending = Pending[T]()
+        self._calls.append(
+            (check_plain_key(key), partial(method, key, *arguments, **options), pending)
+        )
+        return pending
+
+    def _kept(self, value: V) -> object:
+        """Return the value as it is now, because the caller may change it before the block ends."""
+        return self._cache._root()._as_read(value)
+
+    def get(self, key: Key, default: object = None) -> Pending[Any]:
+        """Queue a read of `key`."""
+        return self._add(self._cache.get, key, default)
+
+    def exists(self, key: Key) -> Pending[bool]:
+        """Queue a check whether `key` is present."""
+        return self._add(self._cache.exists, key)
+
+    def ttl(self, key: Key) -> Pending[float | None]:
+        """Queue a read of the remaining time to live."""
+        return self._add(self._cache.ttl, key)
+
+    def set(self, key: Key, value: V, **options: Any) -> Pending[bool]:
+        """Queue a write, with the options of `Cache.set`."""
+        return self._add(self._cache.set, key, self._kept(value), **options)
+
+    def add(self, key: Key, value: V, **options: Any) -> Pending[bool]:
+        """Queue a write if `key` is absent, with the options of `Cache.add`."""
+        return self._add(self._cache.add, key, self._kept(value), **options)
+
+    def replace(self, key: Key, value: V, **options: Any) -> Pending[bool]:
+        """Queue a write if `key` is present, with the options of `Cache.replace`."""
+        return self._add(self._cache.replace, key, self._kept(value), **options)
+
+    def compare_and_set(self, key: Key, expected: V, value: V, **options: Any) -> Pending[bool]:
+        """Queue a write if `key` holds `expected`, with the options of `Cache.compare_and_set`."""
+        return self._add(
+            self._cache.compare_and_set, key, self._kept(expected), self._kept(value), **options
+        )
+
+    def get_and_set(self, key: Key, value: V, **options: Any) -> Pending[V | None]:
+        """Queue a write that returns the old value, with the options of `Cache.get_and_set`."""
+        return self._add(self._cache.get_and_set, key, self._kept(value), **options)
+
+    def delete(self, key: Key) -> Pending[bool]:
+        """Queue the removal of `key`."""
+        return self._add(self._cache.delete, key)
+
+    def pop(self, key: Key, default: object = None) -> Pending[Any]:
+        """Queue a removal that returns the value."""
+        return self._add(self._cache.pop, key, default)
+
+    def touch(self, key: Key, ttl: Ttl = DEFAULT) -> Pending[bool]:
+        """Queue a change of the time to live."""
+        return self._add(self._cache.touch, key, ttl)
+
+    def persist(self, key: Key) -> Pending[bool]:
+        """Queue the removal of the time to live."""
+        return self._add(self._cache.persist, key)
+
+    def incr(self, key: Key, delta: float = 1, **options: Any) -> Pending[Any]:
+        """Queue an increment, with the options of `Cache.incr`."""
+        return self._add(self._cache.incr, key, delta, **options)
+
+    def decr(self, key: Key, delta: float = 1, **options: Any) -> Pending[Any]:
+        """Queue a decrement, with the options of `Cache.decr`."""
+        return self._add(self._cache.decr, key, delta, **options)
+
+    def execute(self, key: Key, function: str, *arguments: Any) -> Pending[Any]:
+        """Queue a call of an entry processor."""
+        return self._add(self._cache.execute, key, function, *arguments)

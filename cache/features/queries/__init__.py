@@ -1,0 +1,1 @@
+"""Queries by the indexed fields of values."""

@@ -1,0 +1,167 @@
+"""Indexes of a map, and `find`.
+
+One record has the map's indexes by name. Each part keeps the terms of those fields with its entries, and
+notes how far it has come with the entries that it had before. A query finishes that work if it must.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from typing import Any, Final
+
+from msgspec.msgpack import decode, encode
+
+from cache.codec import decode_key, decode_value
+from cache.errors import CodecError, ConfigError
+from cache.features.all_keys import BATCH, AllKeys, check_batch
+from cache.features.drivers import is_blocking
+from cache.features.entries.operations import Get
+from cache.features.queries.conditions import Range, ranges_of, with_index
+from cache.interface import V
+from cache.keys import Key
+from cache.store.operation import At, Operation
+from cache.store.rows import Rows
+
+INDEXES: Final = "indexes"
+BUILD_STEP: Final = 200
+"""Entries that one transaction adds to an index."""
+
+COUNTED_MAX: Final = 2_000
+"""Matches that are counted to choose the most selective condition."""
+
+
+class ListIndexes(Operation[dict[str, str]], frozen=True):
+    """Returns the paths of a map's indexes by name."""
+
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> dict[str, str]:
+        record = rows.records.get(INDEXES, self.at[0].encode(), now)
+        return decode(record, type=dict[str, str]) if record else {}
+
+
+class AddIndex(Operation[dict[str, str]], frozen=True):
+    """Adds an index, and returns all."""
+
+    path: str
+    name: str | None
+
+    def apply(self, rows: Rows, now: float) -> dict[str, str]:
+        paths = with_index(ListIndexes(self.at).apply(rows, now), self.path, self.name, self.at[0])
+        rows.records.put(INDEXES, self.at[0].encode(), encode(paths))
+        return paths
+
+
+class RemoveIndex(Operation[tuple[str | None, dict[str, str]]], frozen=True):
+    """Removes an index. Returns its path, and the other indexes."""
+
+    name: str
+
+    def apply(self, rows: Rows, now: float) -> tuple[str | None, dict[str, str]]:
+        paths = ListIndexes(self.at).apply(rows, now)
+        path = paths.pop(self.name, None)
+        rows.records.put(INDEXES, self.at[0].encode(), encode(paths))
+        return path, paths
+
+
+class Build(Operation[bool], frozen=True):
+    """Takes a step towards a part's index of a field, and returns whether that is whole."""
+
+    path: str
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        name, built = self.at[0], rows.indexes(self.at[0])
+        if (after := built.setdefault(self.path, 0)) is not None:
+            entries, built[self.path] = rows.page(name, after, BUILD_STEP, with_values=True)
+            rows.set_indexes(name, built)
+            rows.index(name, entries)
+        return built[self.path] is None
+
+
+class Unbuild(Operation[None], frozen=True):
+    """Stops indexing a field in a part. An entry loses the field's term at its next write."""
+
+    path: str
+
+    def apply(self, rows: Rows, now: float) -> None:
+        built = rows.indexes(self.at[0])
+        built.pop(self.path, None)
+        rows.set_indexes(self.at[0], built)
+
+
+class Find(Operation[list[bytes] | None], frozen=True):
+    """Returns the keys of a part that may match, or None if an index is not built there."""
+
+    spans: dict[str, tuple[bytes, bytes]]
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> list[bytes] | None:
+        name, built = self.at[0], rows.indexes(self.at[0])
+        if any(built.get(path, 0) is not None for path in self.spans):
+            return None
+        span = min(
+            self.spans.values(), key=lambda one: rows.count_terms(name, one[0], one[1], COUNTED_MAX)
+        )
+        return [entry.key for entry in rows.with_terms(name, *span)]
+
+
+class Queries(AllKeys[V]):
+    """The methods of a map that use indexes. `Cache` documents them."""
+
+    def _definitions_at(self) -> At:
+        return self._backend.locate(self.name, b"")
+
+    async def add_index(self, path: str, *, name: str | None = None) -> None:
+        await self._backend.run(AddIndex(self._definitions_at(), path, name))
+        for part in self._backend.parts(self.name):
+            await self._build(part, str.__str__(path))
+
+    async def _build(self, part: At, path: str) -> None:
+        while not await self._backend.run(Build(part, path)):
+            await is_blocking()
+
+    async def remove_index(self, name: str) -> bool:
+        path, others = await self._backend.run(RemoveIndex(self._definitions_at(), name))
+        if path is not None and path not in others.values():
+            for part in self._backend.parts(self.name):
+                await self._backend.run(Unbuild(part, path))
+        return path is not None
+
+    async def indexes(self) -> Mapping[str, str]:
+        return await self._backend.run(ListIndexes(self._definitions_at()))
+
+    async def find(
+        self, *, limit: int | None = None, batch: int = BATCH, **conditions: Any
+    ) -> AsyncIterator[tuple[Key, V]]:
+        # Any: a value or a condition.
+        if limit is not None and limit < 0:
+            raise ConfigError(f"limit={limit}: must be 0 or more")
+        ranges, batch = ranges_of(conditions, await self.indexes(), self.name), check_batch(batch)
+        found = 0
+        for part in self._backend.parts(self.name):
+            for number, key in enumerate(await self._candidates(part, ranges), 1):
+                if found == limit:
+                    return
+                entry, _ = await self._backend.run(
+                    Get(self._backend.locate(self.name, key), is_use=False)
+                )
+                if entry is not None and _matches(entry.value, ranges):
+                    found += 1
+                    yield decode_key(key), self._decode(entry.value)  # type: ignore[misc]  # a value of the map
+                if not number % batch:
+                    await is_blocking()
+
+    async def _candidates(self, part: At, ranges: list[Range]) -> list[bytes]:
+        find = Find(part, {one.path: one.terms() for one in ranges})
+        while (keys := await self._backend.run(find)) is None:
+            for path in find.spans:
+                await self._build(part, path)
+        return keys
+
+
+def _matches(encoded: bytes, ranges: list[Range]) -> bool:
+    try:
+        value = decode_value(encoded)
+    except CodecError:
+        return False
+    return all(one.holds(value) for one in ranges)

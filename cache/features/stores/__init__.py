@@ -1,0 +1,1 @@
+"""A database behind a map: read-through, write-through and write-behind."""

@@ -1,0 +1,247 @@
+"""`Database`: the steps that reads and writes take on a map with a store. `operations.py` has the states."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from cache.codec import decode_key
+from cache.durations import Default, parse_ttl
+from cache.entries import ABSENT
+from cache.errors import CacheError, CodecError, IndeterminateError, OverloadedError, StoreError
+from cache.features.backend import Backend
+from cache.features.entries.operations import Put
+from cache.features.loads.loader import Made
+from cache.features.stores.calls import Calls, Home, is_unknown
+from cache.features.stores.config import BEHIND, StoreConfig
+from cache.features.stores.flusher import Flusher, batches
+from cache.features.stores.operations import (
+    QUEUED_TTL,
+    Abort,
+    CountPending,
+    Finish,
+    Pending,
+    Postpone,
+    ReadPending,
+    Stage,
+    Staged,
+)
+from cache.flights import Loaded
+from cache.store.operation import At, Operation
+from cache.unusable_values import LoadResult
+
+WAIT_STEP: Final = 0.02
+"""Seconds between two looks at a key that waits for the database."""
+
+
+class Database:
+    """The store of one map, in one process."""
+
+    def __init__(self, backend: Backend, name: str, config: StoreConfig, home: Home) -> None:
+        self.config = config
+        self._backend = backend
+        self._name = name
+        self._home = home
+        self._calls = Calls(name, config, backend.tasks)
+        self.flusher = Flusher(backend, name, config, self._calls)
+        self._lease = 2 * backend.timeout + config.timeout + 2
+        """Seconds that a write can take: its waits, its retries, and a last call that hangs."""
+        self._room = 0
+        """Writes that this process may queue before it counts the queue again."""
+        self._unflushed = 0
+
+    # -- reads ---------------------------------------------------------------------------------
+
+    async def load(self, at: At) -> Made:
+        """Return a key's row.
+
+        Raises:
+            StoreError: the store failed, or the row cannot be cached.
+        """
+        return (await self.load_many([at]))[at]
+
+    async def load_many(self, places: Sequence[At]) -> dict[At, Made]:
+        """Return the rows of keys. A queued write is newer than its row."""
+        found = {}
+        for at in places:
+            pending = await self._backend.run(ReadPending(at))
+            if pending is not None and pending.state == "queued":
+                found[at] = _made(pending.value, QUEUED_TTL, pending.tags)
+        return found | await self._query([at for at in places if at not in found])
+
+    async def _query(self, places: list[At]) -> dict[At, Made]:
+        if not places:
+            return {}
+        rows = await self._home.run(partial(self._calls.load, places), self._lease)
+        try:
+            return {at: self._encoded(rows.get(decode_key(at[1]))) for at in places}
+        except (CodecError, AttributeError) as error:
+            raise self._calls.error(error, "give a row that can be cached") from error
+
+    def _encoded(self, row: object) -> Made:
+        loaded = row if isinstance(row, Loaded) else Loaded(row)
+        if loaded.value is None:
+            return Made(None)
+        encoded = self._calls.codec.encode(loaded.value)
+        self._backend.check_size(len(encoded))
+        ttl = None if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl) or float("inf")
+        return _made(encoded, ttl, loaded._tags_with(()))
+
+    async def flush_delete(self, at: At) -> None:
+        """Wait until the database has a delete of the key that is queued.
+
+        Raises:
+            StoreError: it has not within the timeout.
+        """
+        backend, deadline = self._backend, self._backend.monotonic() + self._backend.timeout
+        await self._home.check()
+        while (marks := backend.marks(at)) and (pending := await backend.run(ReadPending(at))):
+            if pending.state != "queued" or pending.value is not None:
+                return
+            if backend.monotonic() > deadline:
+                raise StoreError(
+                    f"the store of map {self._name!r} has yet to delete {decode_key(at[1])!r}"
+                )
+            self.flusher.hurry()
+            await backend.wait(marks, WAIT_STEP)
+
+    # -- writes --------------------------------------------------------------------------------
+
+    async def edit(self, edits: Sequence[Operation[Any]]) -> list[Any]:  # Any: results or errors
+        """Run edits of distinct keys, and return the result or the error of each."""
+        await (self._home.settle() if self.config.write == BEHIND else self._home.check())
+        outcomes: dict[At, Any] = {}
+        intents: dict[At, Pending] = {}
+        deadline = self._backend.monotonic() + self._backend.timeout
+        try:
+            # Two batches that took their keys in different orders would wait for each other.
+            for edit in sorted(edits, key=lambda one: one.at):
+                try:
+                    staged = await self._stage(edit, deadline)
+                except CacheError as error:
+                    outcomes[edit.at] = error
+                    continue
+                outcomes[edit.at] = staged.result
+                if staged.pending is not None:
+                    intents[edit.at] = staged.pending
+        except BaseException:
+            for at, intent in intents.items():
+                self._backend.send(Abort(at, intent.version, intent.held_until))
+            raise
+        if intents:
+            try:
+                outcomes |= await self._home.run(partial(self._write_through, intents), self._lease)
+            except BaseException:
+                self.flusher.hurry()
+                raise
+        return [outcomes[edit.at] for edit in edits]
+
+    async def finish(self) -> None:
+        """Wait for this process's calls of the database, and flush the queue while the database takes it."""
+        await self._calls.wait()
+        while self.config.write and await self.flusher.flush(retries_early=True):
+            pass
+        await self._calls.wait()
+
+    async def _stage(self, edit: Operation[Any], deadline: float) -> Staged:
+        """Decide an edit. Wait for earlier writes of its key, and load the row if the edit needs it."""
+        backend, config, at = self._backend, self.config, edit.at
+        first = Stage(at, edit, config.read, config.write, self._lease, config.delay)
+        while True:
+            marks, stage = (
+                backend.marks(at),
+                first if await self._has_room() else replace(first, has_room=False),
+            )
+            staged = await backend.run(stage)
+            if staged.step == "load" and (claim := staged.pending) is not None:
+                try:
+                    made = (await self._query([at]))[at]
+                    row = made.result and Put(at, made.result.raw or b"", made.ttl, made.tags)
+                    staged = await backend.run(replace(stage, claim=claim.version, row=row))
+                except BaseException:
+                    backend.send(Abort(at, claim.version, claim.held_until))
+                    raise
+            if staged.step in ("done", "store"):
+                self._count_write()
+                return staged
+            if staged.pending is not None:  # The claim has ended during the load.
+                backend.send(Abort(at, staged.pending.version, staged.pending.held_until))
+            if backend.monotonic() > deadline:
+                what = (
+                    "earlier writes of the key"
+                    if stage.has_room
+                    else f"its queue of {config.queue_max} keys"
+                )
+                raise OverloadedError(f"the store of map {self._name!r} has yet to take {what}")
+            await self._home.check()
+            if not stage.has_room:
+                self.flusher.hurry()
+            await backend.wait(marks, WAIT_STEP)
+
+    async def _has_room(self) -> bool:
+        if self.config.write == BEHIND and self._room <= 0:
+            counts = [
+                (await self._backend.run(CountPending(at)))[0]
+                for at in self._backend.parts(self._name)
+            ]
+            # Up to 32 processes can then use their shares together.
+            self._room = -((sum(counts) - self.config.queue_max) // 32)
+        return self.config.write != BEHIND or self._room > 0
+
+    def _count_write(self) -> None:
+        self._room, self._unflushed = self._room - 1, self._unflushed + 1
+        if self.config.write == BEHIND and self._unflushed >= self.config.batch_max:
+            self._unflushed = 0
+            self.flusher.hurry()
+
+    async def _write_through(self, intents: Mapping[At, Pending]) -> dict[At, CacheError]:
+        """Call the database and end the intents. Return the errors of those that failed."""
+        backend, failed = self._backend, dict[At, CacheError]()
+        deadline, left = backend.monotonic() + backend.timeout, list(batches(self.config, intents))
+        while left:
+            batch = left.pop()
+            error, is_doubtful = await self._write(batch, deadline)
+            if error is not None and not is_doubtful and len(batch) > 1:
+                left += [{at: intent} for at, intent in batch.items()]
+                continue
+            for at, intent in batch.items():
+                with suppress(CacheError):  # A flusher finishes what is left.
+                    failed[at] = IndeterminateError(
+                        f"the store of map {self._name!r} may or may not have {decode_key(at[1])!r}, and"
+                        f" the write is tried again: {error!r:.200}"
+                    )
+                    if error is None:
+                        await backend.run(Finish(at, intent.version))
+                        del failed[at]
+                    elif is_doubtful:
+                        await backend.run(Postpone(at, intent.version, 0.0))
+                    elif await backend.run(Abort(at, intent.version, intent.held_until)):
+                        failed[at] = self._calls.error(error, f"write {decode_key(at[1])!r}")
+        return failed
+
+    async def _write(
+        self, batch: Mapping[At, Pending], deadline: float
+    ) -> tuple[Exception | None, bool]:
+        """Repeat a call while its outcome is unknown. Return its last error, and whether any was unknown."""
+        failure: Exception = TimeoutError("earlier keys of the batch took all the time")
+        is_doubtful = False
+        while self._backend.monotonic() < deadline:
+            try:
+                await self._calls.write(batch)
+            except Exception as error:  # noqa: BLE001  # The store may raise anything.
+                failure, is_doubtful = error, is_doubtful or is_unknown(error)
+                if not is_doubtful:
+                    break
+                await asyncio.sleep(0.05)
+            else:
+                return None, False
+        return failure, is_doubtful
+
+
+def _made(encoded: bytes | None, ttl: float | None, tags: tuple[str, ...]) -> Made:
+    return Made(None if encoded is None else LoadResult(ABSENT, encoded), ttl, tags)

@@ -1,0 +1,1 @@
+"""Topics: messages for current subscribers, or kept for any reader."""

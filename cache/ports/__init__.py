@@ -1,0 +1,1 @@
+"""The ports of a host: for Redis clients, and for probes, metrics and the dashboard."""

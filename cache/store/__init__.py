@@ -1,0 +1,1 @@
+"""The store of a host: SQLite files that all its processes open."""

@@ -1,0 +1,324 @@
+"""`Files`: one process's connections to one life of a store, and the transactions on them."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import apsw
+
+from cache.errors import IndeterminateError, OverloadedError, UnavailableError
+from cache.logs import GuardedLogger
+from cache.store import machine
+from cache.store.eviction import Eviction
+from cache.store.folder import Life, end
+from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header
+from cache.store.operation import SHARD_SHIFT, SHARDS, At, Operation
+from cache.store.rows import Rows
+from cache.store.settings import Settings
+from cache.store.shards import BusyError, DamagedError, ShardFile, current_generation, in_memory
+
+logger = GuardedLogger(__name__)
+
+R = TypeVar("R")
+
+STUCK_SECONDS: Final = 1.0
+"""Seconds for which one process may keep a file from the others, before they go on in a copy."""
+
+STEP_BYTES_MAX: Final = 64 << 10
+"""Bytes that are written to a shard between two rounds of upkeep. A small limit has smaller steps."""
+
+LOG_PAGES_MAX: Final = 250
+LOG_BYTES_MAX: Final = 16 << 20
+"""The size at which a write-ahead log is copied to its file, and the size that shows a stopped reader."""
+
+FULL_BYTES: Final = 1 << 20
+"""With less free space than this, an I/O error means a full disk."""
+
+Remembered = tuple[int, int, float, bytes | None]
+"""A key's slot, its stamp, the monotonic instant until which it holds, and its value if it has one."""
+
+
+class _Shard:
+    """A slot for the connection to one shard."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.lock = threading.Lock()
+        """Guards the connection and all other fields."""
+        self.rows: Rows | None = None
+        self.connection: apsw.Connection
+        self.file: ShardFile | None = None
+        self.generation = 1
+        self.stuck: dict[str, tuple[object, float]] = {}
+        """For each kind of obstacle: how things stood when this process first met it, and when that was."""
+
+    def close(self) -> None:
+        file, self.file, self.rows = self.file, None, None
+        if file is not None:
+            file.close()
+
+
+class Files:
+    """The shards of a store. Without a `life`, they are in this process's memory."""
+
+    def __init__(self, life: Life | None, monotonic: Callable[[], float], origin: float) -> None:
+        self.life = life
+        self.header = Header() if life is None else life.header
+        self.holder = os.getpid() if life is None else life.seats.holder
+        self.pid = os.getpid()
+        self.settings = Settings()
+        self.settings.origin = origin
+        self.trusted_until = -math.inf
+        """The monotonic instant until which the files may be used without a check."""
+        self.recent: dict[str, dict[str | bytes, Remembered]] = {}
+        self.recent_bytes = 0
+        self.shards = [_Shard(number) for number in range(SHARDS)]
+        self.is_closed = False
+        self.signal_count = 0
+        self._monotonic = monotonic
+        self._seat = 0 if life is None else life.seats.seat
+        self._eviction = Eviction(self.header, self.settings, self._try)
+
+    def is_alive(self, holder: int) -> bool:
+        """Return whether the process with an id still uses the store."""
+        return holder == self.holder or (self.life is not None and self.life.seats.is_alive(holder))
+
+    def run(self, operation: Operation[R]) -> R:
+        """Run an operation, and the upkeep that it has made due.
+
+        Raises:
+            BusyError: try again.
+            OverloadedError: the disk is full.
+            IndeterminateError: this process was stopped inside the write, and the others went on.
+        """
+        result, written = self._run(operation)
+        if written:
+            at, header, settings = operation.at, self.header, self.settings
+            number = at[2] >> SHARD_SHIFT
+            due = header.written[number] = header.written[number] + written
+            if due > STEP_BYTES_MAX or due > settings.limit >> 9:
+                header.written[number] = 0
+                self._eviction.after_writes(at, due, self._monotonic() + settings.origin)
+                self._bound_log(self.shards[number])
+            if settings.has_bounds:
+                self._eviction.after_write_to(at, written, self._monotonic() + settings.origin)
+        return result
+
+    def _try(self, operation: Operation[Any]) -> Any:  # Any: the operation's result
+        with suppress(BusyError, OverloadedError, UnavailableError, IndeterminateError):
+            return self._run(operation)[0]
+        return None
+
+    def _run(self, operation: Operation[R]) -> tuple[R, int]:
+        number, header = operation.at[2] >> SHARD_SHIFT, self.header
+        shard, cell = self.shards[number], number * PROCESSES_MAX + self._seat
+        with shard.lock:
+            try:
+                rows = shard.rows
+                if rows is None or header.is_retired(number, shard.generation):
+                    rows = self._connect(shard)
+                rows.written = 0
+                try:
+                    header.writing[cell] = operation.writes
+                    now = self._monotonic() + self.settings.origin
+                    result: Any = operation.try_alone(rows, now) or self._transact(
+                        shard, rows, operation
+                    )
+                except BaseException:
+                    # One call into C, which no interrupt can precede, ends the lock or the snapshot.
+                    rows.run("rollback" if shard.connection.in_transaction else "")
+                    raise
+                finally:
+                    header.writing[cell] = 0
+            except (apsw.Error, DamagedError, OSError) as error:
+                return self._recover(shard, operation, error), 0
+            if header.is_retired(number, shard.generation):
+                if operation.writes:
+                    raise IndeterminateError(
+                        "this process was stopped inside a write, and the others went on in a copy of the"
+                        " file, which may lack that write; read the key before you repeat the call"
+                    )
+                raise BusyError("a file was replaced")
+            while rows.signals:
+                self.signal_count += 1
+                header.stamps[(rows.signals.pop() & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
+            return result, rows.written
+
+    def _transact(self, shard: _Shard, rows: Rows, operation: Operation[R]) -> R:
+        rows.run("begin immediate" if operation.writes else "begin")
+        known = len(rows.numbers)
+        try:
+            result = operation.apply(rows, self._monotonic() + self.settings.origin)
+            if self.header.is_retired(shard.number, shard.generation):
+                raise BusyError("a file was replaced")
+            rows.run("commit")
+        except BaseException:
+            if len(rows.numbers) != known:
+                rows.numbers.clear()
+            raise
+        return result
+
+    def peek(self, at: At) -> tuple[int | None, tuple[bytes, float, float | None] | None]:
+        """Return the stamp under which a key's row may be remembered, if any, and `Rows.peek`.
+
+        A writer marks the shard, replaces the stamp, commits, and removes its mark. If its commit comes after
+        our read, we either see its mark, or it replaces the stamp after we have read that.
+
+        Raises:
+            BusyError: run a `Get` instead.
+        """
+        number, header = at[2] >> SHARD_SHIFT, self.header
+        shard = self.shards[number]
+        with shard.lock:
+            stamp = header.stamps[(at[2] & READ_MASK) >> STAMP_SHIFT]
+            is_quiet = header.is_quiet(number)
+            if (rows := shard.rows) is None:
+                raise BusyError("the file is not open")
+            try:
+                found = rows.peek(at)
+            except apsw.Error as error:
+                raise BusyError(str(error)) from None
+            except BaseException:
+                rows.run("")  # It ends the snapshot of an interrupted read.
+                raise
+            if header.is_retired(number, shard.generation):
+                raise BusyError("a file was replaced")
+        return stamp if is_quiet else None, found
+
+    # -- obstacles -----------------------------------------------------------------------------
+
+    def _connect(self, shard: _Shard) -> Rows:
+        shard.close()
+        if self.is_closed:
+            raise BusyError("the store has moved to new files")
+        if self.life is None:
+            shard.connection = in_memory()
+        else:
+            is_patient = not self._has_lasted(shard, "copy", shard.generation)
+            folder = self.life.folder
+            shard.generation = current_generation(
+                folder, shard.number, self.header, is_patient=is_patient
+            )
+            shard.file = ShardFile(folder / f"{shard.number}.{shard.generation}")
+            shard.connection = shard.file.connection
+            pages = max(16, min(LOG_PAGES_MAX, self.settings.limit >> 19))
+            shard.connection.wal_autocheckpoint(pages)
+            shard.connection.pragma("journal_size_limit", pages * 4400)
+        shard.stuck.clear()
+        shard.rows = Rows(
+            shard.connection, shard.number, self.header, self.settings, self.holder, self.is_alive
+        )
+        return shard.rows
+
+    def _has_lasted(self, shard: _Shard, obstacle: str, state: object) -> bool:
+        """Return whether this process has met an obstacle for `STUCK_SECONDS`, with no change of `state`."""
+        now = self._monotonic()
+        if shard.stuck.get(obstacle, (None,))[0] != state:
+            shard.stuck[obstacle] = state, now
+        return now - shard.stuck[obstacle][1] > STUCK_SECONDS
+
+    def _recover(self, shard: _Shard, operation: Operation[R], error: Exception) -> R:
+        """Clear the way for another attempt and raise `BusyError`, or give the operation's outcome."""
+        if (life := self.life) is None:
+            raise error
+        if isinstance(error, (apsw.BusyError, apsw.ProtocolError)):
+            self._pass_stopped_writer(shard)
+            raise BusyError(f"another process has locked a file in {life.home}") from None
+        try:
+            if isinstance(error, FileNotFoundError):
+                raise error
+            is_full = (
+                isinstance(error, apsw.FullError) or machine.free_bytes(life.folder) < FULL_BYTES
+            )
+        except FileNotFoundError:
+            if life.is_current():
+                logger.warning("store.dropped folder=%s: some of its files are gone", life.home)
+                end(life.home)
+            self.trusted_until = -math.inf
+            raise BusyError(f"the files in {life.home} were removed") from None
+        is_damage = isinstance(error, (DamagedError, apsw.CorruptError, apsw.NotADBError))
+        if not is_damage and (
+            is_full or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
+        ):
+            return self._on_full_disk(shard, operation, life)
+        if not is_damage and not isinstance(
+            error, (apsw.IOError, apsw.SQLError, apsw.ConstraintError)
+        ):
+            raise UnavailableError(
+                f"a file in {life.home} cannot be used: {error}; check its permissions, and `ulimit -n`"
+            ) from error
+        if not self.header.is_retired(shard.number, shard.generation):
+            self._void(shard, life, f"it is damaged ({error})")
+        raise BusyError(f"a file in {life.home} is damaged: {error}") from error
+
+    def _pass_stopped_writer(self, shard: _Shard) -> None:
+        if shard.rows is not None:
+            with suppress(apsw.Error):
+                commits = (
+                    shard.rows.run("pragma data_version").fetchall(),
+                    shard.connection.total_changes(),
+                )
+                if self._has_lasted(shard, "lock", commits):
+                    self._retire(shard, "a stopped process holds its lock")
+
+    def _retire(self, shard: _Shard, reason: str) -> None:
+        self.header.retire(shard.number, shard.generation)
+        logger.info("store.replaced file=%s: %s", shard.file and shard.file.folder, reason)
+
+    def _void(self, shard: _Shard, life: Life, reason: str) -> None:
+        self.header.void(shard.number, shard.generation)
+        shard.close()
+        logger.warning(
+            "store.dropped folder=%s file=%d: a sixteenth of the cache begins empty, because %s",
+            *(life.home, shard.number, reason),
+        )
+
+    def _on_full_disk(self, shard: _Shard, operation: Operation[R], life: Life) -> R:
+        """Refuse a write. A removal must not fail, or the old value would stay, so it voids the file."""
+        if shard.rows is not None and not self._has_failed_before(shard):
+            with suppress(apsw.Error):  # The log can then be written from its start.
+                shard.rows.run("pragma wal_checkpoint(restart)").fetchall()
+            raise BusyError(f"the disk of {life.home} is full")
+        is_void = self.header.is_void(shard.number, shard.generation)
+        if operation.removes and not is_void:
+            self._void(shard, life, "its disk is too full for a delete")
+            raise BusyError(f"the disk of {life.home} is full")
+        if is_void and (operation.removes or not operation.writes):
+            nothing = Rows(
+                in_memory(), shard.number, self.header, self.settings, self.holder, self.is_alive
+            )
+            return operation.apply(nothing, self._monotonic() + self.settings.origin)
+        raise OverloadedError(
+            f"the disk of {life.home} is full; free some space, or choose another directory="
+        )
+
+    def _has_failed_before(self, shard: _Shard) -> bool:
+        """Return False and True in turn, so that each call on a full disk gets one more attempt."""
+        if shard.stuck.pop("full", None):
+            return True
+        shard.stuck["full"] = True, 0.0
+        return False
+
+    def _bound_log(self, shard: _Shard) -> None:
+        """Keep a stopped reader from letting the write-ahead log grow without end."""
+        with shard.lock, suppress(apsw.Error):
+            if shard.file is None or shard.rows is None or shard.file.log_bytes() < LOG_BYTES_MAX:
+                return
+            _, _, copied = shard.rows.run("pragma wal_checkpoint(truncate)").fetchall()[0]
+            if copied == 0 and shard.file.log_bytes() == 0:
+                shard.stuck.pop("log", None)
+            elif self._has_lasted(shard, "log", copied):
+                self._retire(shard, "a stopped process is reading it")
+
+    def close(self) -> None:
+        """Close the connections, and forget all rows: a recovery may bring back a killed writer's commit."""
+        self.is_closed, self.trusted_until, self.recent = True, -math.inf, {}
+        for shard in self.shards:
+            with shard.lock:
+                shard.close()

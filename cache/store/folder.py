@@ -1,0 +1,374 @@
+"""Finds, begins, joins and ends the files of a store.
+
+    NAME.store.NAMESPACE/     in `directory`, or in the user's folder below /dev/shm or /tmp
+      kept -> …               with `data_dir`: the link to the folder that has the following instead
+      header                  see `header.py`
+      life-ID/seats           see `seats.py`
+      life-ID/SHARD.GENERATION/rows.sqlite
+
+A *life* of the store ends when its header is unlinked. The next one begins empty.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import math
+import os
+import shutil
+import time
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from cache.clock import SystemClock
+from cache.errors import ConfigError
+from cache.file_owners import make_folders
+from cache.logs import GuardedLogger
+from cache.store import machine
+from cache.store.header import (
+    BORN_AT,
+    FIRST_LINE,
+    FORMAT,
+    LIFE,
+    LIFETIME,
+    ORIGIN,
+    SEALED,
+    SIZE,
+    USED_AT,
+    Header,
+)
+from cache.store.private import make_private_folder, network_namespace, private_runtime_folder
+from cache.store.seats import Seats
+from cache.store.shards import BusyError, create_shards
+
+logger = GuardedLogger(__name__)
+
+OPEN_PATIENCE: Final = 30.0
+"""Seconds to wait for a process that begins or seals the files. It may be importing a million entries."""
+
+CLOCK_DRIFT_MAX: Final = 60.0
+"""On a system without boot ids, clocks that have moved further apart than this show a reboot."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """The folders of one application's store."""
+
+    meeting: Path
+    """The folder that all its processes find, whatever their other settings."""
+    kept: Path | None
+    """The folder that outlasts a reboot, if this process has one."""
+    lifetime: float | None
+    """Seconds for which the store stays unopened. With None it ends with its last process."""
+
+    @classmethod
+    def of(
+        cls, app: str, directory: str | Path | None, kept: str | None, lifetime: float | None
+    ) -> Place:
+        """Return the place for the options `directory`, `dump_dir` or `data_dir`, and `dump_lifetime`."""
+        root = directory or private_runtime_folder()
+        root = root or machine.default_parent() / f"cachegrid-{os.geteuid()}"
+        meeting = Path(root) / f"{app}.store{network_namespace()}"
+        is_kept = kept is not None and lifetime is not None
+        return cls(meeting, Path(str(kept)) / app / "store" if is_kept else None, lifetime)
+
+    def home(self) -> Path:
+        """Return the folder that has the files now."""
+        link = self.meeting / "kept"
+        return link.resolve() if link.is_dir() else self.meeting.resolve()
+
+
+class Life:
+    """One process's hold on one life of a store.
+
+    Raises:
+        FileNotFoundError: there is no header, or it is damaged.
+        ConfigError: another release wrote it.
+    """
+
+    def __init__(self, home: Path, name: str = "header") -> None:
+        self.home = home
+        self._descriptor = os.open(home / name, os.O_RDWR | os.O_NOFOLLOW)
+        try:
+            line = os.pread(self._descriptor, 64, 0).rstrip(b"\0")
+            if line.startswith(FORMAT) and line != FIRST_LINE:
+                raise ConfigError(
+                    f"{home} has the store of a newer release of cachegrid; upgrade this process, or"
+                    " stop the others and remove that folder"
+                )
+            if line != FIRST_LINE or os.fstat(self._descriptor).st_size != SIZE:
+                raise FileNotFoundError(home / name)
+            self.header = Header(self._descriptor)
+            self.folder = home / f"life-{self.header.numbers[LIFE]:x}"
+            self.seats = Seats(self.folder / "seats", self.header)
+        except BaseException:
+            os.close(self._descriptor)
+            raise
+
+    @property
+    def origin(self) -> float:
+        """The store's time minus this process's monotonic clock.
+
+        The store's time begins as the wall clock, and never jumps while the machine runs.
+        """
+        return self.header.times[ORIGIN] - machine.clock_offset()
+
+    def is_current(self) -> bool:
+        """Return whether this life has not ended."""
+        status = os.fstat(self._descriptor)
+        return status.st_nlink > 0 and status.st_size == SIZE and self.header.is_valid
+
+    def why_worthless(self) -> str | None:
+        """Return why the files of a store that nobody has open must go, or None."""
+        times, is_sealed = self.header.times, self.header.numbers[SEALED]
+        now = self.origin + SystemClock.monotonic()
+        if self.is_of_another_boot():
+            if not is_sealed:
+                return "the machine has restarted while it was in use"
+            now = time.time()
+        if now - times[USED_AT] >= times[LIFETIME]:
+            return "nobody has opened it for its dump_lifetime"
+        return None
+
+    def is_of_another_boot(self) -> bool:
+        """Return whether the machine has restarted since the files were used."""
+        boot, drift = machine.boot_id(), self.origin + SystemClock.monotonic() - time.time()
+        return self.header.boot != boot or (not boot and abs(drift) > CLOCK_DRIFT_MAX)
+
+    def begin_boot(self) -> None:
+        """Start the store's time in this boot. It does not go back."""
+        times = self.header.times
+        now = times[USED_AT] = max(time.time(), times[USED_AT])
+        times[ORIGIN] = now - SystemClock.monotonic() + machine.clock_offset()
+        self.header.begin_boot(machine.boot_id())
+
+    def set_sealed(self, *, is_sealed: bool) -> None:
+        """Record on the disk whether all files are flushed. The caller is alone, and has no connection."""
+        if is_sealed:
+            for path in (*self.folder.rglob("*"), self.folder, self.home):
+                if path.name != "seats":
+                    descriptor = os.open(path, os.O_RDONLY)
+                    try:
+                        os.fsync(descriptor)
+                    finally:
+                        os.close(descriptor)
+            self.header.memory.flush()
+        self.header.numbers[SEALED] = is_sealed
+        self.header.memory.flush()
+
+    def leave(self) -> None:
+        """Close. The last process seals a store that is kept, and removes one without a lifetime."""
+        try:
+            with suppress(OSError):  # A store that is not sealed is only forgotten at a reboot.
+                if self.is_current() and self.seats.be_alone():
+                    if self.header.times[LIFETIME] == 0:
+                        _remove(self.home, self.folder)
+                    elif self.home.name == "store":
+                        self.set_sealed(is_sealed=True)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Close without touching the files, as a forked child must."""
+        self.seats.close()
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+
+Prepare = Callable[[Life, bool], None]
+"""Called before the first process uses a life, and told whether the store has never served."""
+
+
+def join(place: Place, prepare: Prepare, in_use: Container[Path]) -> Life:
+    """Take a seat in the store, and begin it if necessary. `in_use` has this process's other homes.
+
+    Raises:
+        BusyError: another process is beginning or sealing the files.
+        ConfigError: the folder is not private, or cannot serve these settings.
+        OSError: the files cannot be made.
+    """
+    make_private_folder(place.meeting.parent)
+    make_private_folder(place.meeting)
+    if place.kept is not None:
+        make_folders(place.kept.parent)
+        make_private_folder(place.kept)
+    home = place.home() if place.kept is None else place.kept.resolve()
+    if home in in_use:
+        raise ConfigError(f"{home}: this process has it open with another directory=; use one URL")
+    if place.lifetime is None and not machine.is_in_memory(home):
+        raise ConfigError(
+            f"dump_lifetime=none keeps entries off the disk, but {home} is on one; give directory= a"
+            " folder in a tmpfs, such as a /dev/shm of 1 GiB or more"
+        )
+    if home == place.home() and (life := _join_running(home)) is not None:
+        return life
+    with _guarded(place.meeting):
+        if place.kept is None:
+            return _join_stopped(place.home(), place, prepare, in_use)
+        with _guarded(home):
+            has_served = _link(place, home)
+            return _join_stopped(home, place, prepare, in_use, has_served=has_served)
+
+
+def is_in_use(home: Path) -> bool:
+    """Return whether another process has the store open. This process must not have it open."""
+    try:
+        life = Life(home)
+    except FileNotFoundError:
+        return False
+    try:
+        return life.seats.is_anyone_seated()
+    finally:
+        life.close()
+
+
+def end(home: Path) -> bool:
+    """End the life of a store, and return whether it had one. Its processes move to the next."""
+    had_life = (home / "header").exists()
+    _remove(home, *home.glob("life-*"))
+    return had_life
+
+
+def _remove(home: Path, *lives: Path) -> None:
+    (home / "header").unlink(missing_ok=True)
+    for folder in lives:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _join_running(home: Path) -> Life | None:
+    """Take a seat beside a running process. This takes no lock that a paused process could hold."""
+    try:
+        life = Life(home)
+    except FileNotFoundError:
+        return None
+    try:
+        if life.seats.enter() and life.seats.is_anyone_seated():
+            if life.header.boot != machine.boot_id():
+                raise ConfigError(
+                    f"{home} is in use on another machine; give each host its own data_dir"
+                )
+            life.seats.sit()
+            return life
+    except BaseException:
+        life.close()
+        raise
+    life.close()
+    return None
+
+
+@contextmanager
+def _guarded(folder: Path) -> Iterator[None]:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BusyError(f"another process is opening {folder}", OPEN_PATIENCE) from None
+        yield
+    finally:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # A forked child may have the descriptor, too.
+        os.close(descriptor)
+
+
+def _link(place: Place, kept: Path) -> bool:
+    """Lead all processes to the kept folder. Return whether a store has served elsewhere meanwhile."""
+    earlier, link = place.home(), place.meeting / "kept"
+    if earlier == kept:
+        return False
+    if earlier != place.meeting.resolve() and is_in_use(earlier):
+        raise ConfigError(
+            f"running processes keep this cache in {earlier}, not in {kept}; give all of them the same"
+            " data_dir and dump_dir, or stop them first"
+        )
+    if has_served := end(earlier):  # It may have deleted what the kept files still have.
+        logger.warning("store.dropped folder=%s: the cache has run in %s since", kept, earlier)
+        end(kept)
+    link.unlink(missing_ok=True)
+    link.symlink_to(kept)
+    return has_served
+
+
+def _join_stopped(
+    home: Path, place: Place, prepare: Prepare, in_use: Container[Path], *, has_served: bool = False
+) -> Life:
+    if (life := _join_running(home) or _resume(home, prepare)) is not None:
+        return life
+    has_served = any(home.glob("life-*/served")) or has_served
+    end(home)
+    _remove_unused(place.meeting, in_use)
+    return _begin(home, prepare, is_first=not has_served)
+
+
+def _resume(home: Path, prepare: Prepare) -> Life | None:
+    try:
+        life = Life(home)
+    except FileNotFoundError:
+        if any(home.glob("life-*/served")):
+            logger.warning("store.dropped folder=%s: its header is damaged or gone", home)
+        return None
+    try:
+        if not life.seats.be_alone():
+            raise BusyError(f"another process is opening or closing {home}", OPEN_PATIENCE)
+        if (reason := life.why_worthless()) is not None:
+            if life.header.times[LIFETIME]:
+                logger.warning("store.dropped folder=%s: %s", home, reason)
+            life.close()
+            return None
+        if life.is_of_another_boot():
+            life.begin_boot()
+        if life.header.numbers[SEALED]:
+            life.set_sealed(is_sealed=False)
+        life.seats.sit()
+        prepare(life, False)
+        life.seats.enter()
+    except BaseException:
+        life.close()
+        raise
+    return life
+
+
+def _begin(home: Path, prepare: Prepare, *, is_first: bool) -> Life:
+    number = int.from_bytes(os.urandom(6))
+    folder, draft = home / f"life-{number:x}", home / "header-new"
+    folder.mkdir(0o700)
+    (folder / "seats").touch(0o600)
+    draft.unlink(missing_ok=True)
+    draft.touch(0o600)
+    with draft.open("r+b") as file:
+        file.write(FIRST_LINE.ljust(SIZE, b"\0"))  # A hole would crash its writer on a full disk.
+        file.flush()
+        Header(file.fileno()).numbers[LIFE] = number
+    life = Life(home, draft.name)
+    try:
+        life.begin_boot()
+        times = life.header.times
+        times[BORN_AT], times[LIFETIME] = times[USED_AT], math.inf
+        create_shards(folder)
+        life.seats.enter()
+        life.seats.sit()
+        prepare(life, is_first)
+        (folder / "served").touch(0o600)
+        draft.rename(home / "header")
+    except BaseException:
+        life.close()
+        shutil.rmtree(folder, ignore_errors=True)
+        draft.unlink(missing_ok=True)
+        raise
+    return life
+
+
+def _remove_unused(own: Path, in_use: Container[Path]) -> None:
+    """Remove the stores beside this one whose lifetime is over. Each new container leaves one."""
+    for home in own.parent.glob("*.store*/"):
+        if home == own or home.resolve() in in_use:
+            continue
+        with suppress(OSError, ConfigError, BusyError), _guarded(home):
+            life = Life(home)
+            try:
+                if life.seats.be_alone() and life.why_worthless():
+                    end(home)
+            finally:
+                life.close()

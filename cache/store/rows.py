@@ -1,0 +1,503 @@
+"""`Rows`: the entries of one shard, as an operation sees them.
+
+Every change of an entry passes `put`, `touch` or `_remove`. They replace its stamp first, keep its terms and
+the map's change log, and end the right of a running load to store its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+import apsw
+from msgspec.msgpack import decode, encode
+
+from cache.codec import key_starts
+from cache.errors import OverloadedError
+from cache.store.header import READ_MASK, STAMP_SHIFT, Header
+from cache.store.operation import IN_SHARD, SHARD_SHIFT, At, part_of
+from cache.store.records import Logs, Records, after_prefix, number_of
+from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, weight
+from cache.store.settings import Settings
+from cache.store.terms import TAG, field_terms, tag_term
+
+# ruff: noqa: S608  (statements contain only our own constants, and values are bound)
+
+VERSIONS_PER_SECOND: Final = 1000 << 16
+ROW_BYTES: Final = 128
+"""Roughly the bytes that a change writes besides its key and value."""
+
+LOADS: Final = "loads:"
+FOLLOWERS: Final = "followers:"
+CHANGES: Final = "changes:"
+"""With a map's name: the records of its running loads and of its followers, and the log of its changes."""
+
+CHANGES_MAX: Final = 4096
+CHANGES_BYTES_MAX: Final = 1 << 20
+FOLLOWER_CHECKS: Final = 256
+"""Changes after which a writer checks whether anybody still follows them."""
+
+IDLE_SLACK: Final = 9 / 8
+"""A use keeps an entry for this many times `max_idle`, so that most reads need not write."""
+
+_IS_PLAIN: Final = (
+    f"(select not is_followed and indexes is null from maps where number = ?1 >> {MAP_SHIFT})"
+)
+_OVERWRITE: Final = f"""
+    update entries set value = ?3, deadline = ?4, expiry = ?5, version = max(version + 1, ?6)
+    where id = ?1 and key = ?2 and terms is null and coalesce(due, 9e999) <= ?4 and {_IS_PLAIN}"""
+_INSERT: Final = f"""
+    insert into entries select ?1, nullif(?4, 9e999), ?4, ?5, ?6, null, ?2, ?3 where {_IS_PLAIN}
+    and not exists (select 1 from entries where id between ?1 and ?1 + {PROBES - 1})
+    and not exists (select 1 from records where space = ?7 and key = ?2)"""
+_COLUMNS: Final = "id, key, value, deadline, coalesce(expiry, deadline), version, terms"
+_FIND: Final = (
+    f"select {_COLUMNS} from entries where id between ?1 and ?1 + {PROBES - 1} and key = ?2"
+)
+_PEEK: Final = _FIND.replace(_COLUMNS, "value, deadline, expiry")
+
+
+class Entry(NamedTuple):
+    """A key of a map with its encoded value. Times are instants of the store's clock."""
+
+    id: int
+    key: bytes
+    value: bytes
+    deadline: float
+    """The end of the entry: `expiry`, or sooner under `max_idle`."""
+    expiry: float
+    version: int
+    terms: bytes | None
+
+    @property
+    def tags(self) -> tuple[str, ...]:
+        """The tags of the value."""
+        terms = decode(self.terms) if self.terms else ()
+        return tuple(term[1:].decode() for term in terms if term[:1] == TAG)
+
+
+class Totals(NamedTuple):
+    """The size of one map in one shard, and the entries that it has lost."""
+
+    entries: int = 0
+    bytes: int = 0
+    expired: int = 0
+    evicted: int = 0
+
+
+class _Map(NamedTuple):
+    name: str
+    number: int
+    is_followed: bool
+    indexes: bytes | None
+
+
+class Rows:
+    """One connection to one shard.
+
+    Args:
+        connection: the shard's database.
+        shard: its number.
+        header: the store's shared memory.
+        settings: the store's settings.
+        caller: the id of the process for which operations run.
+        is_alive: returns whether the process with an id still runs.
+    """
+
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        shard: int,
+        header: Header,
+        settings: Settings,
+        caller: int,
+        is_alive: Callable[[int], bool],
+    ) -> None:
+        self.run: Callable[..., Any] = connection.cursor().execute  # Any: see `records.Run`
+        self._changes = connection.changes
+        self._shard = shard
+        self._header = header
+        self.settings = settings
+        self.caller = caller
+        self.is_alive = is_alive
+        self.records = Records(self.run, self._count)
+        self.logs = Logs(self.run, self._count, self.new_version)
+        self.numbers: dict[str, int] = {}
+        """The numbers of the maps in this file. A rollback may undo one."""
+        self.written = 0
+        self.signals: list[int] = []
+        """The store reads and resets these two after each operation."""
+
+    def _count(self, size: int) -> None:
+        self.written += size + ROW_BYTES
+
+    def new_version(self, now: float) -> int:
+        """Return a number above all earlier ones, also those of a store that was dropped."""
+        versions = self._header.versions
+        version = versions[self._shard] = max(
+            versions[self._shard] + 1, int(now * VERSIONS_PER_SECOND)
+        )
+        return version
+
+    def follow_version(self, version: int) -> None:
+        """Make later versions higher than one that comes from elsewhere."""
+        self._header.versions[self._shard] = max(self._header.versions[self._shard], version)
+
+    def signal(self, at: At) -> None:
+        """After the commit, wake those who wait at an address."""
+        self.signals.append(at[2])
+
+    def require_room(self, size: int) -> None:
+        """Raise `OverloadedError` unless the limit has room for more bytes that are never evicted."""
+        if sum(self._header.pinned) + size > self.settings.limit * 7 // 8:
+            raise OverloadedError(
+                "topics and queued writes, which are never evicted, fill the memory limit of"
+                f" {self.settings.limit} bytes; raise limits.memory_bytes_max, or lower their capacities"
+            )
+
+    # -- maps ----------------------------------------------------------------------------------
+
+    def _number(self, name: str) -> int | None:
+        if (number := self.numbers.get(name)) is None:
+            for (number,) in self.run("select number from maps where name = ?", (name,)).fetchall():
+                self.numbers[name] = number
+        return number
+
+    def _map(self, name: str) -> _Map:
+        """Return a map's row. Add it if the map is new to this file."""
+        if self._number(name) is None:
+            self.run("insert into maps (name) values (?)", (name,))
+        found = self._map_by_number(self._number(name) or 0)
+        if found.number >> 63 - MAP_SHIFT:
+            raise OverloadedError(
+                "this cache has a million maps; use namespaces of one map instead"
+            )
+        return found
+
+    def _map_by_number(self, number: int) -> _Map:
+        query = "select name, number, is_followed, indexes from maps where number = ?"
+        return _Map(*self.run(query, (number,)).fetchall()[0])
+
+    def totals(self) -> dict[str | None, Totals]:
+        """Return the totals of all maps. None stands for the rows that are never evicted."""
+        found = self.run("select name, count, bytes, expired, evicted from maps").fetchall()
+        return {name: Totals(*numbers) for name, *numbers in found}
+
+    def totals_of(self, name: str) -> Totals:
+        """Return the totals of one map. They include expired entries until `purge` removes them."""
+        query = "select count, bytes, expired, evicted from maps where name = ?"
+        return Totals(*next(iter(self.run(query, (name,)).fetchall()), ()))
+
+    def bytes_used(self) -> tuple[int, int]:
+        """Return the bytes of all rows, and of those that are never evicted."""
+        query = "select sum(bytes), (select bytes from maps where number = 0) from maps"
+        used, pinned = self.run(query).fetchall()[0]
+        return used, pinned
+
+    def indexes(self, name: str) -> dict[str, int | None]:
+        """Return the indexed paths of a map, each with the id up to which it is built, or None if whole."""
+        found = self.run("select indexes from maps where name = ?", (name,)).fetchall()
+        return dict(decode(found[0][0])) if found and found[0][0] else {}
+
+    def set_indexes(self, name: str, paths: dict[str, int | None]) -> None:
+        """Choose the fields whose terms later writes keep."""
+        packed = encode(paths) if paths else None
+        self.run("update maps set indexes = ? where number = ?", (packed, self._map(name).number))
+
+    def follow(self, name: str, follower: bytes, now: float) -> bytes:
+        """Log the changes of a map while the calling process runs. Return the log's end."""
+        self.records.put(FOLLOWERS + name, follower, encode(self.caller))
+        self.run("update maps set is_followed = 1 where number = ?", (self._map(name).number,))
+        return self.logs.end(CHANGES + name) or self.logs.append(CHANGES + name, b"", now)
+
+    def _log(self, of: _Map, kind: str, key: bytes, value: bytes, now: float) -> None:
+        name, space = CHANGES + of.name, FOLLOWERS + of.name
+        change = encode((kind, key, value))
+        place = self.logs.append(
+            name, change, now, count_max=CHANGES_MAX, bytes_max=CHANGES_BYTES_MAX
+        )
+        self.signal(part_of(of.name, self._shard))
+        if number_of(place) % FOLLOWER_CHECKS == 0:
+            for follower, holder in self.records.items(space, now):
+                if holder and not self.is_alive(decode(holder)):
+                    self.records.remove(space, follower)
+            if not self.records.items(space, now):
+                self.run("update maps set is_followed = 0 where number = ?", (of.number,))
+                self.logs.drop(name)
+
+    # -- one entry -----------------------------------------------------------------------------
+
+    def peek(self, at: At) -> tuple[bytes, float, float | None] | None:
+        """Return a key's value, its deadline, which may have passed, and its expiry if that is later."""
+        name, key, spot = at
+        if (number := self.numbers.get(name) or self._number(name)) is None:
+            return None
+        found = self.run(
+            _PEEK, (number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS, key)
+        ).fetchall()
+        return found[0] if found else None
+
+    def _find(self, at: At) -> Entry | None:
+        name, key, spot = at
+        if (number := self.numbers.get(name) or self._number(name)) is None:
+            return None
+        found = self.run(
+            _FIND, (number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS, key)
+        ).fetchall()
+        return Entry._make(found[0]) if found else None
+
+    def get(self, at: At, now: float) -> Entry | None:
+        """Return a key's entry, or None if it is absent."""
+        entry = self._find(at)
+        return entry if entry is not None and entry.deadline > now else None
+
+    def use(self, at: At, now: float) -> None:
+        """Let eviction spare an entry, as a read does."""
+        self._header.reads[at[2] & READ_MASK] = now - self.settings.origin
+
+    def expiry(self, name: str, ttl: float | None, now: float) -> float:
+        """Return the end of a time to live. None stands for that of the map's policy."""
+        return now + (self.settings.rules(name).ttl if ttl is None else ttl)
+
+    def put_plain(self, at: At, value: bytes, expiry: float, now: float) -> bool:
+        """Do what `put` does in one statement, unless anything else depends on the entry."""
+        name, key, spot = at
+        settings = self.settings
+        if (
+            settings.has_rules
+            or 2 * len(value) > settings.limit
+            or (number := self.numbers.get(name)) is None
+        ):
+            return False
+        header = self._header
+        header.stamps[(spot & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
+        self.written += len(key) + len(value) + ROW_BYTES
+        first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
+        row = (first, key, value, expiry, None, int(now * VERSIONS_PER_SECOND))
+        self.run(_OVERWRITE, row)
+        if not self._changes():
+            self.run(_INSERT, (*row, LOADS + name))
+            return bool(self._changes())
+        return True
+
+    def put(self, at: At, value: bytes, expiry: float, tags: Sequence[str], now: float) -> None:
+        """Store a value in place of the key's entry."""
+        self.settings.check_size(at[0], len(value))
+        if tags or not self.put_plain(at, value, expiry, now):
+            of, old = self._map(at[0]), self._find(at)
+            self.end_load(at)
+            if old is not None and old.deadline <= now:
+                self._remove(of, old, "expired", now)
+                old = None
+            if old is not None:
+                self.follow_version(old.version)
+            id_ = self._free_id(of, at, now) if old is None else old.id
+            entry = Entry(id_, at[1], value, expiry, expiry, self.new_version(now), None)
+            self._write(of, entry, old, tags, now)
+            if of.is_followed:
+                self._log(of, "created" if old is None else "updated", at[1], value, now)
+
+    def touch(self, at: At, entry: Entry, expiry: float, now: float) -> None:
+        """Give an entry a new expiry, and restart its idle time."""
+        of, has_changed = self._map(at[0]), expiry != entry.expiry
+        version = max(entry.version + 1, self.new_version(now)) if has_changed else entry.version
+        deadline = self._deadline(of, expiry, now)
+        self._stamp(entry.id)
+        self.run(
+            "update entries set due = nullif(?1, 9e999), deadline = ?1, expiry = nullif(?2, ?1),"
+            " version = ?3 where id = ?4",
+            (deadline, expiry, version, entry.id),
+        )
+        if of.is_followed and has_changed:
+            self._log(of, "updated", entry.key, entry.value, now)
+
+    def remove(self, at: At, now: float, kind: str = "removed") -> Entry | None:
+        """Remove a key, and return its entry if it was present. `kind` is that of its event."""
+        self.end_load(at)
+        if (entry := self._find(at)) is None:
+            return None
+        return entry if self._remove(self._map(at[0]), entry, kind, now) else None
+
+    def watch(self, at: At) -> None:
+        """Keep `put_plain` from overwriting a key's entry, because a load of that key is running."""
+        if (entry := self._find(at)) is not None and entry.terms is None:
+            self.run("update entries set terms = x'' where id = ?", (entry.id,))
+
+    def end_load(self, at: At) -> None:
+        """Take from a running load of the key the right to store its result."""
+        if self.records.remove(LOADS + at[0], at[1]):
+            self.signal(at)
+
+    def _free_id(self, of: _Map, at: At, now: float) -> int:
+        first = of.number << MAP_SHIFT | (at[2] & IN_SHARD) << PROBE_BITS
+        taken = self._select("id between ? and ?", (first, first + PROBES - 1))
+        if len(taken) == PROBES:
+            self._remove(of, taken.pop(), "evicted", now)
+        return min(set(range(first, first + PROBES)) - {entry.id for entry in taken})
+
+    def _deadline(self, of: _Map, expiry: float, now: float) -> float:
+        return min(expiry, now + self.settings.rules(of.name).max_idle * IDLE_SLACK)
+
+    def _write(
+        self, of: _Map, entry: Entry, old: Entry | None, tags: Sequence[str], now: float
+    ) -> None:
+        terms = self._set_terms(of, entry, old, tags)
+        deadline = self._deadline(of, entry.expiry, now)
+        self._stamp(entry.id)
+        self._count(len(entry.key) + len(entry.value))
+        self.run(
+            "insert into entries values (?1, nullif(?2, 9e999), ?2, nullif(?3, ?2), ?4, ?5, ?6, ?7)"
+            " on conflict do update set due = excluded.due, deadline = ?2, expiry = excluded.expiry,"
+            " version = ?4, terms = ?5, value = ?7",
+            (entry.id, deadline, entry.expiry, entry.version, terms, entry.key, entry.value),
+        )
+
+    def _set_terms(
+        self, of: _Map, entry: Entry, old: Entry | None, tags: Sequence[str]
+    ) -> bytes | None:
+        terms = [tag_term(tag) for tag in tags]
+        if of.indexes:
+            terms += field_terms(entry.value, decode(of.indexes))
+        earlier = decode(old.terms) if old is not None and old.terms else ()
+        self._drop_terms(of, entry.id, set(earlier).difference(terms))
+        for term in set(terms).difference(earlier):
+            self.run("insert into terms values (?, ?, ?)", (of.number, term, entry.id))
+        return encode(terms) if terms else None
+
+    def _drop_terms(self, of: _Map, id_: int, terms: Iterable[bytes]) -> None:
+        for term in terms:
+            self.run(
+                "delete from terms where map = ? and term = ? and id = ?", (of.number, term, id_)
+            )
+
+    def _stamp(self, id_: int) -> None:
+        self._header.stamps[(id_ >> PROBE_BITS & READ_MASK) >> STAMP_SHIFT] = (
+            self._header.new_stamp()
+        )
+
+    def _remove(self, of: _Map, entry: Entry, kind: str, now: float) -> bool:
+        """Remove an entry, and return whether it had not expired."""
+        kind = kind if entry.deadline > now else "expired"
+        self._stamp(entry.id)
+        self._header.reads[entry.id >> PROBE_BITS & READ_MASK] = 0
+        self._count(0)
+        self.run("delete from entries where id = ?", (entry.id,))
+        if entry.terms:
+            self._drop_terms(of, entry.id, decode(entry.terms))
+        if kind in ("expired", "evicted"):
+            self.run(f"update maps set {kind} = {kind} + 1 where number = ?", (of.number,))
+        if of.is_followed:
+            self._log(of, kind, entry.key, entry.value, now)
+        return kind != "expired"
+
+    # -- many entries --------------------------------------------------------------------------
+
+    def _select(
+        self, condition: str, values: Sequence[object], *, with_values: bool = True
+    ) -> list[Entry]:
+        columns = _COLUMNS if with_values else _COLUMNS.replace("value", "x''")
+        query = f"select {columns} from entries where {condition}"  # Conditions are ours.
+        return list(map(Entry._make, self.run(query, values).fetchall()))
+
+    def page(
+        self, name: str, after: int, limit: int, prefix: bytes = b"", *, with_values: bool = False
+    ) -> tuple[list[Entry], int | None]:
+        """Look at `limit` entries of a map. Return those with `prefix`, and the `after` of the next page.
+
+        They may have expired. `after` begins with 0, and stays valid in a copy of the file.
+        """
+        if (number := self._number(name)) is None:
+            return [], None
+        first, end = number << MAP_SHIFT | after, number + 1 << MAP_SHIFT
+        query = "select id from entries where id >= ? and id < ? order by id limit 1 offset ?"
+        beyond = self.run(query, (first, end, limit)).fetchall()
+        # A page has all keys of a spot, because a key may move among them when it is replaced.
+        end = (beyond[0][0] | PROBES - 1) + 1 if beyond else end
+        starts = key_starts(prefix)
+        entries = self._select(
+            "id >= ? and id < ? and substr(key, 1, ?) in (?, ?)",
+            (first, end, len(starts[0]), starts[0], starts[-1]),
+            with_values=with_values,
+        )
+        return entries, end - (number << MAP_SHIFT) if beyond else None
+
+    def with_terms(self, name: str, low: bytes, high: bytes, limit: int = -1) -> list[Entry]:
+        """Return up to `limit` entries that have a term from `low` to `high`, without their values."""
+        found = "select id from terms where map = ? and term between ? and ? limit ?"
+        return self._select(
+            f"id in ({found})", (self._number(name), low, high, limit), with_values=False
+        )
+
+    def count_terms(self, name: str, low: bytes, high: bytes, limit: int) -> int:
+        """Return how many entries `with_terms` would."""
+        query = "select count(*) from (select 1 from terms where map = ? and term between ? and ? limit ?)"
+        return int(self.run(query, (self._number(name), low, high, limit)).fetchall()[0][0])
+
+    def remove_each(self, name: str, entries: Sequence[Entry], kind: str, now: float) -> int:
+        """Remove entries of one map, and return how many had not expired. Running loads go on."""
+        if not entries:
+            return 0
+        of = self._map(name)
+        if of.is_followed:
+            entries = [whole for one in entries for whole in self._select("id = ?", (one.id,))]
+        return sum(self._remove(of, entry, kind, now) for entry in entries)
+
+    def end_loads(self, name: str, prefix: bytes) -> None:
+        """Call `end_load` for the keys with `prefix`."""
+        for start in key_starts(prefix):
+            self.run(
+                "delete from records where space = ? and key >= ? and key < ?",
+                (LOADS + name, start, after_prefix(start)),
+            )
+
+    def index(self, name: str, entries: Sequence[Entry]) -> None:
+        """Give entries the terms of the fields that their map indexes now."""
+        of = self._map(name)
+        for entry in entries:
+            terms = self._set_terms(of, entry, entry, entry.tags) or (entry.terms and b"")
+            self._count(0)
+            # The value is named, so that the trigger counts the bytes of the terms.
+            self.run("update entries set terms = ?, value = value where id = ?", (terms, entry.id))
+
+    def purge(self, now: float, limit: int) -> bool:
+        """Remove up to `limit` expired entries, and return whether there may be more.
+
+        An overwrite leaves `due` behind its deadline, to spare the index. This catches up with it.
+        """
+        self.records.purge(now, limit)
+        due = self._select("due <= ? order by due limit ?", (now, limit), with_values=False)
+        expired: dict[int, list[Entry]] = {}
+        for entry in due:
+            if entry.deadline <= now:
+                expired.setdefault(entry.id >> MAP_SHIFT, []).append(entry)
+            else:
+                self.run(
+                    "update entries set due = nullif(deadline, 9e999) where id = ?", (entry.id,)
+                )
+        for number, entries in expired.items():
+            self.remove_each(self._map_by_number(number).name, entries, "expired", now)
+        return len(due) == limit
+
+    def has_due(self, now: float) -> bool:
+        """Return whether `purge` would find an entry."""
+        return bool(self.run("select 1 from entries where due <= ? limit 1", (now,)).fetchall())
+
+    def sample(self, name: str, share: float, limit: int) -> list[tuple[int, int, int, float]]:
+        """Return the spot, version, bytes and deadline of entries, from a share of the way through a map."""
+        first = (self._number(name) or 0) << MAP_SHIFT
+        middle = first + int(share * (1 << MAP_SHIFT))
+        found: list[tuple[int, int, int, float]] = []
+        for low, high in ((middle, first + (1 << MAP_SHIFT)), (first, middle)):
+            found += self.run(
+                f"select id >> {PROBE_BITS} & {IN_SHARD} | ?, version, {weight('entries')}, deadline"
+                " from entries where id >= ? and id < ? limit ?",
+                (self._shard << SHARD_SHIFT, low, high, limit - len(found)),
+            ).fetchall()
+        return found
+
+    def evict(self, name: str, spot: int, version: int, now: float) -> None:
+        """Remove an entry of a `sample`, unless it has been written since."""
+        first = (self._number(name) or 0) << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
+        values = (first, first + PROBES - 1, version)
+        found = self._select("id between ? and ? and version = ?", values, with_values=False)
+        self.remove_each(name, found, "evicted", now)

@@ -1,0 +1,54 @@
+"""The tables of a shard, in format 1 of the store. docs/internals/store.md describes them."""
+
+from typing import Final
+
+MAP_SHIFT: Final = 43
+PROBE_BITS: Final = 3
+"""An entry's id is its map's number, the spot in the shard, and three bits for keys with the same spot."""
+PROBES: Final = 1 << PROBE_BITS
+
+
+def weight(row: str) -> str:
+    """Return the expression for the bytes that an entry counts as.
+
+    Pages are about two thirds full. The rounding spares most overwrites a change of the map's sum.
+    """
+    terms = f"coalesce(2 * length({row}.terms), 0)"
+    return f"((length({row}.key) + length({row}.value) + {terms} + 48) | 31) * 3 / 2"
+
+
+def _counted(table: str, size: str, number: str) -> str:
+    """Return the triggers that keep a row of `maps` equal to the count and the bytes of its rows."""
+    new, old = size.format(row="new"), size.format(row="old")
+    at_new, at_old = (f"where number = {number.format(row=row)}" for row in ("new", "old"))
+    return f"""
+        create trigger {table}_inserted after insert on {table} begin
+            update maps set count = count + 1, bytes = bytes + {new} {at_new}; end;
+        create trigger {table}_deleted after delete on {table} begin
+            update maps set count = count - 1, bytes = bytes - {old} {at_old}; end;
+        create trigger {table}_updated after update of value on {table} when {new} != {old} begin
+            update maps set bytes = bytes + {new} - {old} {at_new}; end;
+    """  # noqa: S608  # Only constants are inserted.
+
+
+SCHEMA: Final = f"""
+    pragma auto_vacuum = full;
+    create table maps (
+        number integer primary key, name text unique, count int default 0, bytes int default 0,
+        expired int default 0, evicted int default 0, is_followed int default 0, indexes blob);
+    insert into maps (number) values (0);
+    create table entries (
+        id integer primary key, due real, deadline real, expiry real, version int, terms blob,
+        key blob, value blob);
+    create index entries_due on entries (due) where due is not null;
+    create table terms (map int, term blob, id int, primary key (map, term, id)) without rowid;
+    create table records (space text, key blob, deadline real, due real, value blob);
+    create unique index records_key on records (space, key);
+    create index records_deadline on records (deadline) where deadline is not null;
+    create index records_due on records (space, due) where due is not null;
+    create table logs (name text, place blob, ordinal int, start int, value blob);
+    create unique index logs_place on logs (name, place);
+    {_counted("entries", weight("{row}"), f"{{row}}.id >> {MAP_SHIFT}")}
+    {_counted("records", "(2 * length({row}.key) + length({row}.value) + 96) * 3 / 2", "0")}
+    {_counted("logs", "(2 * length({row}.name) + length({row}.value) + 96) * 9 / 8", "0")}
+"""  # noqa: S608  # Only constants are inserted.

@@ -1,0 +1,132 @@
+"""The settings on which the processes of a store agree: the limit, policies, and maps with a database.
+
+A process *states* settings in a record, which counts while that process lives. The newest statement of each
+setting wins, so a reload changes it, and a script without settings adopts those of the workers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import Struct
+from msgspec.msgpack import decode, encode
+
+from cache.errors import CodecError
+from cache.store.operation import At, Operation
+from cache.store.policies import MapPolicy, Policies
+
+if TYPE_CHECKING:
+    from cache.store.rows import Rows
+
+AT: Final[At] = ("", b"", 0)
+STATEMENTS: Final = "statements"
+BACKED: Final = "backed"
+
+
+class Statement(Struct, frozen=True):
+    """The settings of one opened cache."""
+
+    made_at: float
+    limit: int | None = None
+    policies: dict[
+        str, dict[str, Any]
+    ] = {}  # Any: the fields of a `MapPolicy` that are not inherited
+    backed: dict[str, bool] = {}
+    """For each map that is named in `stores`: whether it writes to a database. This outlasts the process."""
+
+    @property
+    def is_stating(self) -> bool:
+        """Whether it has any setting."""
+        return bool(self.limit or self.policies or self.backed)
+
+
+class Settings:
+    """The settings that are in force, as this process last read them."""
+
+    def __init__(self) -> None:
+        self.origin = 0.0
+        """The store's time minus this process's monotonic clock."""
+        self.limit = 1 << 62
+        """The bytes that the store may hold."""
+        self.stated_limit: int | None = None
+        self.backed: frozenset[str] = frozenset()
+        self.has_bounds = self.has_rules = False
+        """Whether any map has a limit of its own, and whether any has a `max_idle` or `max_bytes`."""
+        self.rules = Policies().of
+
+    def fits(self, name: str, size: int) -> bool:
+        """Return whether a map can hold a value. A write needs room twice, in its file and in the log."""
+        return 2 * size <= self.limit and not (
+            self.has_bounds and 3 * size > 2 * self.rules(name).max_bytes
+        )
+
+    def check_size(self, name: str, size: int) -> None:
+        """Raise `CodecError` unless a value `fits`."""
+        if self.fits(name, size):
+            return
+        if 2 * size > self.limit:
+            source = (
+                "limits.memory_bytes_max"
+                if self.limit == self.stated_limit
+                else "memory and disk space"
+            )
+            raise CodecError(
+                f"a value of {size} bytes is over half of the cache's limit of {self.limit} bytes, which"
+                f" comes from {source}; store smaller values, or raise that limit"
+            )
+        limit = self.rules(name).max_bytes
+        raise CodecError(
+            f"a value of {size} bytes does not fit the max_bytes={limit:.0f} of map {name!r}"
+        )
+
+    def adopt(self, statements: Iterable[Statement], backed: Iterable[str]) -> None:
+        """Put the newest statement of each setting in force."""
+        limit = None
+        stated: dict[str, dict[str, Any]] = {}
+        for statement in sorted(statements, key=lambda one: one.made_at):
+            limit = statement.limit or limit
+            stated |= statement.policies
+        policies = Policies({name: MapPolicy(**fields) for name, fields in stated.items()})
+        self.stated_limit, self.backed, self.rules = limit, frozenset(backed), policies.of
+        self.has_rules = any(one.get("max_idle") or one.get("max_bytes") for one in stated.values())
+        self.has_bounds = any(
+            one.get("max_bytes") or one.get("max_entries") for one in stated.values()
+        )
+
+
+class ReadSettings(Operation[tuple[dict[int, list[Statement]], dict[str, float]]], frozen=True):
+    """Returns the statements of each live process, and what `State` has noted of each map's database."""
+
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> tuple[dict[int, list[Statement]], dict[str, float]]:
+        stated = {int(holder): value for holder, value in rows.records.items(STATEMENTS, now)}
+        return (
+            {
+                h: decode(value, type=list[Statement])
+                for h, value in stated.items()
+                if rows.is_alive(h)
+            },
+            {name.decode(): decode(value) for name, value in rows.records.items(BACKED, now)},
+        )
+
+
+class State(Operation[None], frozen=True):
+    """Replaces the statements of the calling process, and removes those of the dead."""
+
+    statements: list[Statement]
+
+    def apply(self, rows: Rows, now: float) -> None:
+        for holder, _ in rows.records.items(STATEMENTS, now):
+            if not rows.is_alive(int(holder)):
+                rows.records.remove(STATEMENTS, holder)
+        rows.records.put(STATEMENTS, b"%d" % rows.caller, encode(self.statements))
+        for statement in self.statements:
+            for name, is_backed in statement.backed.items():
+                # The sign says whether the map is backed. A worker of an older deploy cannot undo a change.
+                earlier = rows.records.get(BACKED, name.encode(), now)
+                if earlier is None or abs(decode(earlier)) <= statement.made_at:
+                    said = math.copysign(statement.made_at, 1 if is_backed else -1)
+                    rows.records.put(BACKED, name.encode(), encode(said))

@@ -1,0 +1,186 @@
+"""The SQLite file of a shard, and its replacement by the next *generation*.
+
+A process that is stopped inside a write keeps the file's lock. The others then retire that generation, copy
+it and go on. A file that is damaged, or cannot take a delete, is voided, and the next one begins empty.
+A call checks after its commit or read that its generation is not retired, so the copy has all that counted.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import shutil
+import sys
+import tempfile
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from cache.store.header import Header
+from cache.store.operation import SHARDS
+from cache.store.schema import SCHEMA
+
+FILE: Final = "rows.sqlite"
+FILES: Final = frozenset({FILE, f"{FILE}-wal", f"{FILE}-shm"})
+
+# No mmap: SQLite maps the file anew after each write of another process, and a truncated file would crash us.
+SETTINGS: Final = "pragma synchronous = off; pragma temp_store = memory; pragma cache_size = -512;"
+
+
+class BusyError(Exception):
+    """Another process is in the way, and nothing was changed. Try again, for `patience` seconds at least."""
+
+    def __init__(self, reason: str, patience: float = 0.0) -> None:
+        super().__init__(reason)
+        self.patience = patience
+
+
+class DamagedError(Exception):
+    """A generation has lost a file, or the end of its write-ahead log."""
+
+
+class ShardFile:
+    """A connection to one generation. Nothing else in the process may open its files, see `seats.py`.
+
+    Raises:
+        DamagedError, apsw.Error: the files are not whole.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        try:
+            if not set(os.listdir(folder)) >= FILES:  # noqa: PTH208  # Only the names count.
+                raise FileNotFoundError
+            self._index = os.open(folder / f"{FILE}-shm", os.O_RDONLY)
+        except FileNotFoundError:
+            raise DamagedError("one of its files is gone") from None
+        self.connection: apsw.Connection
+        try:
+            frames, salt = self._log_end()
+            self.connection = _connect(folder / FILE)
+            self.connection.execute("select count(*) from maps where number = 0").fetchall()
+            # A first opener rebuilds the index from the log, and drops a damaged end in silence.
+            frames_now, salt_now = self._log_end()
+            if frames_now < frames and salt_now in (salt, bytes(8)):
+                raise DamagedError("its write-ahead log has lost its end")
+        except BaseException:
+            self.close()
+            raise
+
+    def _log_end(self) -> tuple[int, bytes]:
+        """Return the frames in the log, and the salt that changes at its restart (SQLite's WAL format)."""
+        head = os.pread(self._index, 48, 0)
+        return int.from_bytes(head[16:20], sys.byteorder), head[32:40]
+
+    def log_bytes(self) -> int:
+        """Return the size of the write-ahead log."""
+        with suppress(FileNotFoundError):
+            return (self.folder / f"{FILE}-wal").stat().st_size
+        return 0
+
+    def close(self) -> None:
+        """Close the connection. This touches no file, so a forked child may do it."""
+        if hasattr(self, "connection"):
+            self.connection.close(True)
+        os.close(self._index)
+
+
+def in_memory() -> apsw.Connection:
+    """Return an empty shard in this process's memory."""
+    connection = apsw.Connection(":memory:")
+    connection.execute(SETTINGS + SCHEMA).fetchall()
+    return connection
+
+
+def create_shards(life: Path) -> None:
+    """Create the first generation of each shard."""
+    _create(life / "0.1", None)
+    for shard in range(1, SHARDS):
+        shutil.copytree(life / "0.1", life / f"{shard}.1")
+
+
+def current_generation(life: Path, shard: int, header: Header, *, is_patient: bool) -> int:
+    """Return the generation to use, and make it if the last one is retired.
+
+    Raises:
+        BusyError: another process is making it, and the caller `is_patient`.
+        FileNotFoundError: the store's folder is gone.
+        OSError, apsw.Error: there is no space for it.
+    """
+    while True:
+        generation = max(_generations(life, shard), default=0)
+        if not header.is_retired(shard, generation):
+            return generation
+        guard = os.open(life, os.O_RDONLY)
+        try:
+            try:  # The lock only saves work. The first complete copy wins.
+                fcntl.flock(guard, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if is_patient:
+                    raise BusyError(f"another process is replacing a file in {life}") from None
+            if generation == max(_generations(life, shard), default=0):
+                _succeed(life, shard, generation, header)
+        finally:
+            fcntl.flock(guard, fcntl.LOCK_UN)
+            os.close(guard)
+
+
+def _generations(life: Path, shard: int) -> list[int]:
+    names = (name.partition(".") for name in os.listdir(life))  # noqa: PTH208  # It is faster.
+    return [int(last) for first, _, last in names if first == str(shard) and last.isdigit()]
+
+
+def _succeed(life: Path, shard: int, generation: int, header: Header) -> None:
+    old = life / f"{shard}.{generation}"
+    if generation == 0:  # All files of the shard are gone, and nobody knows their number.
+        raise FileNotFoundError(old)
+    is_void = header.is_void(shard, generation)
+    draft = Path(tempfile.mkdtemp(prefix=f"{shard}.new-", dir=life))
+    try:
+        try:
+            _create(draft, None if is_void else old)
+        except (DamagedError, apsw.CorruptError, apsw.NotADBError):
+            if generation == max(_generations(life, shard)):
+                header.void(shard, generation)
+            return
+        try:
+            draft.rename(life / f"{shard}.{generation + 1}")
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOENT):
+                raise
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)
+    for earlier in _generations(life, shard):
+        if earlier <= generation:
+            shutil.rmtree(life / f"{shard}.{earlier}", ignore_errors=True)
+
+
+def _create(folder: Path, source: Path | None) -> None:
+    """Make the files of a generation, empty or with the rows of `source`."""
+    folder.mkdir(0o700, exist_ok=True)
+    (folder / FILE).touch(0o600)  # SQLite gives the other files the same mode.
+    if source is not None:
+        with (
+            closing(ShardFile(source)) as old,
+            closing(apsw.Connection(str(folder / FILE))) as new,
+        ):
+            new.execute("pragma synchronous = off; pragma journal_mode = off").fetchall()
+            with new.backup("main", old.connection, "main") as backup:
+                backup.step()
+    with closing(_connect(folder / FILE)) as connection:
+        connection.execute(SCHEMA if source is None else "").fetchall()
+        connection.execute("pragma journal_mode = wal; select count(*) from maps").fetchall()
+
+
+def _connect(path: Path) -> apsw.Connection:
+    connection = apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE)
+    try:
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        connection.execute(SETTINGS).fetchall()
+    except BaseException:
+        connection.close(True)
+        raise
+    return connection

@@ -1,0 +1,359 @@
+"""`Store`: a process's way into the store of one application, across forks and removals of its files."""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import math
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Protocol, TypeVar
+
+import apsw
+
+from cache.clock import Clock, SystemClock
+from cache.codec import encode_key
+from cache.entries import UNKNOWN
+from cache.errors import ClosedError, ConfigError, OverloadedError, RejectedError, UnavailableError
+from cache.forks import watch
+from cache.keys import Key
+from cache.store import machine
+from cache.store.files import Files
+from cache.store.folder import Life, Place, join
+from cache.store.header import BORN_AT, LIFETIME, READ_MASK, SETTINGS, SIZE, STAMP_SHIFT, USED_AT
+from cache.store.operation import At, Operation, locate
+from cache.store.settings import AT, ReadSettings, State, Statement
+from cache.store.shards import BusyError
+from cache.threads import singleton
+
+R = TypeVar("R")
+
+TRUST_SECONDS: Final = 0.01
+"""Seconds for which a process uses its files without checking that they still exist.
+
+A new life serves only when it is this old, so no process reads the old files after a write to the new ones.
+"""
+
+REVIEW_SECONDS: Final = 1.0
+"""Seconds between two checks of the free space, and of the processes whose settings are in force."""
+
+RECENT_BYTES_MAX: Final = 16 << 20
+REMEMBERED_BYTES: Final = 300
+"""The memory of a remembered row besides its key and value."""
+
+LIMIT_MIN: Final = 1 << 20
+
+Prepare = Callable[[Files, bool], None]
+"""Called before the first process uses the files, and told whether the store has never served."""
+
+
+class User(Protocol):
+    """An opened cache."""
+
+    def forked(self) -> None:
+        """Note that this process is a forked child. This must not call the store."""
+
+
+class _Thread(threading.local):
+    is_inside = False
+
+
+class Store:
+    """The store at `place`, or with None a private one in memory. Nothing is opened before the first call.
+
+    Use `Store.at`, because a process must have only one for each place.
+    """
+
+    def __init__(
+        self, place: Place | None, prepare: Prepare | None = None, clock: Clock | None = None
+    ) -> None:
+        clock = clock or SystemClock()
+        self.place = place
+        self.recent_bytes_max = RECENT_BYTES_MAX
+        self._prepare = prepare
+        self._monotonic = clock.monotonic
+        self._thread = _Thread()
+        self._opening = threading.Lock()
+        """Guards `files` and all fields below."""
+        self.files = Files(None, clock.monotonic, clock.wall() - clock.monotonic())
+        self.files.is_closed = place is not None
+        self._users: dict[User, Statement] = {}
+        self._settings_seen = -1
+        self._review_at = -math.inf
+        self._default_limit = 0
+        self._held: list[threading.Lock] = []
+        watch(self, Store._after_fork, before=Store._before_fork, in_parent=Store._after_fork)
+
+    @staticmethod
+    def at(place: Place, prepare: Prepare | None = None, clock: Clock | None = None) -> Store:
+        """Return this process's store for a place."""
+        stores, key = _stores(), place.meeting.resolve()
+        return stores.get(key) or stores.setdefault(key, Store(place, prepare, clock))
+
+    def enter(self, user: User, statement: Statement, place: Place | None = None) -> None:
+        """Count a user of the store, and state its settings from the next call on."""
+        self.notice_fork()
+        with self._opening:
+            if place is not None and self.place is not None:
+                if not self._users or place.kept is not None or place.lifetime is None:
+                    if place != self.place:  # The next call checks the new settings.
+                        self._close_files()
+                    self.place = place
+            self._users[user] = statement
+            self._settings_seen, self.files.trusted_until = -1, -math.inf
+
+    def leave(self, user: User) -> None:
+        """Withdraw a user's settings, and close the files after the last user."""
+        self.notice_fork()
+        with self._opening:
+            if self._users.pop(user, None) is not None:
+                self._settings_seen, self.files.trusted_until = -1, -math.inf
+                if not self._users:
+                    self._close_files()
+
+    def now(self) -> float:
+        """Return the store's time."""
+        return self._monotonic() + self.files.settings.origin
+
+    def mark(self, at: At) -> int:
+        """Return a number that changes after each `Rows.signal` of an address, and now and then otherwise."""
+        return self.files.header.stamps[(at[2] & READ_MASK) >> STAMP_SHIFT]
+
+    def run(self, operation: Operation[R]) -> R:
+        """Run an operation once.
+
+        Raises:
+            BusyError: another process is in the way; try again.
+            CacheError: see `Files.run`; or the folder cannot be used.
+        """
+        thread = self._thread
+        if thread.is_inside:
+            raise _nested()
+        try:
+            thread.is_inside = True
+            files = self.files
+            if files.trusted_until <= self._monotonic() or files.pid != os.getpid():
+                files = self._check()
+            if operation.is_edit and operation.at[0] in files.settings.backed:
+                raise _without_store(operation.at[0])
+            return files.run(operation)
+        finally:
+            thread.is_inside = False
+
+    def peek(self, name: str, key: Key) -> bytes | None:
+        """Return the encoded value of a key, None if it is absent, or `UNKNOWN`. This never waits.
+
+        Raises:
+            CodecError: the key is invalid.
+        """
+        files, moment = self.files, self._monotonic()
+        recent = files.recent.get(name)
+        if recent and moment < files.trusted_until:
+            if (found := recent.get(key if type(key) is str else encode_key(key))) is not None:
+                slot, stamp, until, value = found
+                header = files.header
+                if header.stamps[slot >> STAMP_SHIFT] == stamp and moment < until:
+                    if value is not None:
+                        header.reads[slot] = moment
+                    return value
+        at, thread = locate(name, encode_key(key)), self._thread
+        if thread.is_inside:
+            raise _nested()
+        try:
+            thread.is_inside = True
+            if files.trusted_until <= moment or files.pid != os.getpid():
+                files = self._check()
+            stamp_now, row = files.peek(at)
+        except BusyError:
+            return UNKNOWN  # type: ignore[no-any-return]
+        finally:
+            thread.is_inside = False
+        slot, value, until = at[2] & READ_MASK, None, math.inf
+        if row is not None and (ends_at := row[1] - files.settings.origin) > moment:
+            value, until = row[0], ends_at
+            if (
+                row[2] is not None
+            ):  # An idle entry is renewed once it has less than `max_idle` left.
+                until -= files.settings.rules(name).max_idle
+                if until <= moment:
+                    return UNKNOWN  # type: ignore[no-any-return]
+            files.header.reads[slot] = moment
+        if stamp_now is not None:
+            size = REMEMBERED_BYTES + len(at[1]) + len(value or b"")
+            if size <= self.recent_bytes_max >> 3:
+                files.recent_bytes += size
+                if files.recent_bytes > self.recent_bytes_max:
+                    files.recent, files.recent_bytes = {}, size
+                remembered = slot, stamp_now, until, value
+                files.recent.setdefault(name, {})[key if type(key) is str else at[1]] = remembered
+        return value
+
+    # -- keeping up with the others ------------------------------------------------------------
+
+    def _check(self) -> Files:
+        """Notice a fork, also one that ran no hooks as in uWSGI, removed files, and changed settings."""
+        if self.files.pid != os.getpid():
+            self._leave_parent()
+        with self._opening:
+            if not self._users:
+                raise ClosedError("this cache was closed")
+            moment, files = self._monotonic(), self.files
+            if self.place is not None and (
+                files.is_closed or files.life is None or not files.life.is_current()
+            ):
+                self._close_files()
+                files = self._open(self.place)
+            times, now = files.header.times, moment + files.settings.origin
+            if files.life is not None and now < times[BORN_AT] + TRUST_SECONDS:
+                raise BusyError("the store has just begun")
+            times[USED_AT] = now
+            if moment >= self._review_at or files.header.numbers[SETTINGS] != self._settings_seen:
+                self._review(files)
+                self._review_at = moment + REVIEW_SECONDS
+            files.trusted_until = moment + TRUST_SECONDS
+            return files
+
+    def _leave_parent(self) -> None:
+        files = self.files
+        # A lock that is free within a second belongs to a thread of this child, which does the same.
+        if not all(map(_is_released, (self._opening, *(shard.lock for shard in files.shards)))):
+            raise UnavailableError(
+                "C code forked this process while one of its threads was in the cache; use the cache"
+                " only after the fork, as with uWSGI's --lazy-apps"
+            )
+        with self._opening:
+            if self.files.pid != os.getpid():
+                # SQLite would take the parent's locks for its own while one connection stays open.
+                self._close_files()
+                self.files = Files(None, self._monotonic, files.settings.origin)
+                self.files.is_closed = self.place is not None
+                for user in self._users:
+                    user.forked()
+
+    def _open(self, place: Place) -> Files:
+        opened = (store.files for store in list(_stores().values()))
+        in_use = {one.life.home for one in opened if one.life and not one.is_closed}
+        try:
+            life = join(place, self._prepare_life, in_use)
+        except FileNotFoundError as error:
+            raise BusyError(f"{error.filename} was removed") from None
+        except (OSError, apsw.Error) as error:
+            if isinstance(error, apsw.Error) or error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise OverloadedError(
+                    f"the disk of {place.kept or place.meeting} is full ({error}); free some space, or"
+                    " choose another directory="
+                ) from error
+            kind = UnavailableError if error.errno in (errno.EMFILE, errno.ENFILE) else ConfigError
+            raise kind(f"the cache's folder cannot be used: {error}") from error
+        life.header.times[LIFETIME] = place.lifetime or 0.0
+        if life.home != place.meeting.resolve():
+            atexit.unregister(self._close_at_exit)
+            atexit.register(self._close_at_exit)
+        self.files = Files(life, self._monotonic, life.origin)
+        self._settings_seen = -1
+        return self.files
+
+    def _prepare_life(self, life: Life, is_first: bool) -> None:
+        if self._prepare is not None:
+            files = Files(life, self._monotonic, life.origin)
+            try:
+                self._review(files)
+                self._prepare(files, is_first)
+            finally:
+                files.close()
+
+    def _review(self, files: Files) -> None:
+        header, settings = files.header, files.settings
+        seen, own = (
+            header.numbers[SETTINGS],
+            [one for one in self._users.values() if one.is_stating],
+        )
+        stated, backed = files.run(ReadSettings(AT))
+        if stated.get(files.holder, []) != own:
+            with suppress(OverloadedError):  # Reads and deletes must work on a full disk.
+                files.run(State(AT, own))
+                seen = header.numbers[SETTINGS] = header.new_stamp()
+                stated, backed = files.run(ReadSettings(AT))
+            stated[files.holder] = own
+        statements = [one for of_process in stated.values() for one in of_process]
+        settings.adopt(statements, (name for name, said in backed.items() if said > 0))
+        self._default_limit = self._default_limit or machine.memory_bytes() // 4
+        limit = settings.stated_limit or self._default_limit
+        if files.life is not None:
+            files.life.seats.clear_dead_writers()
+            with suppress(FileNotFoundError):
+                room = machine.free_bytes(files.life.folder) + sum(header.used)
+                # The rest is for the write-ahead logs, a copy of a shard, and pages that are half empty.
+                limit = min(limit, max(LIMIT_MIN, (room - SIZE) * 5 // 8))
+        settings.limit, self._settings_seen = limit, seen
+
+    def _close_files(self) -> None:
+        files = self.files
+        if files.is_closed:
+            return
+        files.close()
+        if files.life is None:
+            self.files = Files(None, self._monotonic, files.settings.origin)
+        elif files.pid == os.getpid():
+            if files.life.is_current():
+                files.header.times[USED_AT] = self.now()
+            files.life.leave()
+        else:
+            files.life.close()
+
+    def _close_at_exit(self) -> None:
+        """Seal a store in a `data_dir`, because most applications never close their cache."""
+        if not self._thread.is_inside and self.files.pid == os.getpid():
+            with self._opening:
+                self._close_files()
+
+    def notice_fork(self) -> None:
+        """Tell the users now if this process is a child. Otherwise its first call does."""
+        if self._thread.is_inside:
+            raise _nested()
+        if self.files.pid != os.getpid():
+            self._leave_parent()
+
+    def _before_fork(self) -> None:
+        """Wait until no other thread is inside SQLite, because the child must close the connections."""
+        if not self._thread.is_inside:
+            self._opening.acquire()
+            locks = [shard.lock for shard in self.files.shards]
+            for lock in locks:
+                lock.acquire()
+            self._held = [self._opening, *locks]
+
+    def _after_fork(self) -> None:
+        held, self._held = self._held, []
+        for lock in reversed(held):
+            lock.release()
+        if held and self.files.pid != os.getpid():
+            self._leave_parent()
+
+
+@singleton
+def _stores() -> dict[Path, Store]:
+    return {}
+
+
+def _is_released(lock: threading.Lock) -> bool:
+    if is_released := lock.acquire(timeout=1.0):
+        lock.release()
+    return is_released
+
+
+def _nested() -> RejectedError:
+    return UnavailableError(
+        "a signal handler or a finalizer has called the cache during another call of this thread; let it"
+        " set a flag, and make the call afterwards"
+    )
+
+
+def _without_store(name: str) -> ConfigError:
+    return ConfigError(
+        f"map {name!r} writes to a database, but this cache was opened without its store; pass the same"
+        f" stores=, or stores={{{name!r}: None}} if the map has no database any more"
+    )
