@@ -10,6 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
+from cache.backends.host import HostCache
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.state.commands import BATCH_BYTES_MAX
@@ -217,7 +218,7 @@ def location_of(
         return InMemory()
     if isinstance(source, SyncCache):
         source = source.cache
-    if not isinstance(source, (Node, ClusterCache)):
+    if not isinstance(source, (Node, ClusterCache, HostCache)):
         given = type(source).__name__ if scheme is None else "this URL"
         raise ConfigError(
             f"{given} cannot store durable work; write cluster://siblings/APP, another cluster:// URL,"
@@ -225,7 +226,7 @@ def location_of(
         )
     config = source.config
     is_siblings = isinstance(config.discovery, Siblings)
-    if is_siblings and not config.peers:
+    if isinstance(source, HostCache) or (is_siblings and not config.peers):
         return OnHost(_host_folder(config, name))
     may_vote = config.data if config.consistent.votes is None else config.consistent.votes
     if config.data_dir is None and (may_vote or is_siblings) and not memory:
