@@ -13,6 +13,7 @@ from cache.clock import SystemClock
 from cache.errors import CacheError, ClosedError, CodecError, UnavailableError
 from cache.features.drivers import Tasks, drive, is_blocking, sleep
 from cache.keys import Key
+from cache.store.counts import Tally
 from cache.store.folder import Place
 from cache.store.operation import SHARD_SHIFT, At, Operation, locate, parts
 from cache.store.policies import Rules
@@ -64,6 +65,7 @@ class DirectBackend:
         self.store = store
         self.timeout = timeout
         self.tasks = Tasks()
+        self.tally = Tally()
         self.now = store.now
         self._entry = statement, place
         self._on_enter = on_enter
@@ -114,6 +116,7 @@ class DirectBackend:
         """Begin anew in a forked child. The store calls this."""
         self._is_entered, self.peek, self._watchers = False, self._first_peek, {}
         self.tasks.leave_to_parent()
+        self.tally.take()  # The parent publishes these calls.
 
     def _first_peek(self, name: str, key: Key) -> bytes | None:
         self._enter()

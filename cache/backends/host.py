@@ -6,6 +6,7 @@ import asyncio
 import importlib
 import time
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -39,18 +40,20 @@ class Host:
     """One opening of an application's store, with this process's databases, processors and ports.
 
     It opens the files at the first call, or at `start`. Any thread and any event loop may use it.
+    With `is_visit`, it only opens a store that exists, and leaves its lifetime alone.
 
     Raises:
         ConfigError: the settings need several hosts.
     """
 
-    def __init__(self, config: ClusterConfig) -> None:
+    def __init__(self, config: ClusterConfig, *, is_visit: bool = False) -> None:
         _check(config)
         self.config = config
         siblings: Any = config.discovery  # Any: `ClusterConfig.is_one_host` has checked it.
         self.app: str = siblings.app
         kept = config.dump_dir or config.data_dir
         place = Place.of(self.app, siblings.directory, kept, config.dump_lifetime)
+        place = replace(place, is_visit=is_visit)
         statement = Statement(
             time.time(),
             config.limits.memory_bytes_max,

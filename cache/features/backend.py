@@ -7,6 +7,7 @@ from typing import Protocol, TypeVar
 
 from cache.features.drivers import Tasks
 from cache.keys import Key
+from cache.store.counts import Tally
 from cache.store.operation import At, Operation
 from cache.store.policies import Rules
 
@@ -21,6 +22,9 @@ class Backend(Protocol):
 
     tasks: Tasks
     """Owns the work that outlasts a call."""
+
+    tally: Tally
+    """Collects the counts of the handles."""
 
     @property
     def name(self) -> str:

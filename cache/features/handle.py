@@ -20,6 +20,7 @@ from cache.features.backend import Backend
 from cache.interface import Cache, V
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
+from cache.store.counts import Calls
 from cache.store.operation import At, Operation
 from cache.unusable_values import Unusable
 from cache.values import ValueCodec
@@ -46,6 +47,8 @@ class Handle(Cache[V]):
     """Whether each read returns a new object."""
 
     _runs_in_any_thread = True
+    _taken: Calls | None = None
+    """The counts that the backend's tally has. None if the constructor has failed."""
 
     def __init__(
         self,
@@ -68,6 +71,16 @@ class Handle(Cache[V]):
         self._encode_value, self._decode = codec.encode, codec.decode
         self._unusable = Unusable(name)
         self._hits = self._misses = self._sets = self._deletes = 0
+        self._taken = Calls()
+        backend.tally.follow(self)
+
+    def __del__(self) -> None:
+        if self._taken is not None:
+            self._backend.tally.add(self.name, self._take_calls())
+
+    def _take_calls(self) -> Calls:
+        taken, self._taken = self._taken, Calls(self._hits, self._misses, self._sets, self._deletes)
+        return self._taken.minus(taken or Calls())
 
     def _at(self, key: Key) -> At:
         encoded = encode_key(key)

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from cache.clock import SystemClock
-from cache.errors import ConfigError
+from cache.errors import ConfigError, UnavailableError
 from cache.file_owners import make_folders
 from cache.logs import GuardedLogger
 from cache.store import machine
@@ -62,6 +62,8 @@ class Place:
     """The folder that outlasts a reboot, if this process has one."""
     lifetime: float | None
     """Seconds for which the store stays unopened. With None it ends with its last process."""
+    is_visit: bool = False
+    """Whether this process only looks in. It then begins no store, and leaves its lifetime alone."""
 
     @classmethod
     def of(
@@ -188,6 +190,7 @@ def join(place: Place, prepare: Prepare, in_use: Container[Path]) -> Life:
     Raises:
         BusyError: another process is beginning or sealing the files.
         ConfigError: the folder is not private, or cannot serve these settings.
+        UnavailableError: a visitor finds no store.
         OSError: the files cannot be made.
     """
     make_private_folder(place.meeting.parent)
@@ -296,6 +299,8 @@ def _join_stopped(
 ) -> Life:
     if (life := _join_running(home) or _resume(home, prepare)) is not None:
         return life
+    if place.is_visit:
+        raise UnavailableError(f"the store in {home} has ended; start the application first")
     has_served = any(home.glob("life-*/served")) or has_served
     end(home)
     _remove_unused(place.meeting, in_use)

@@ -17,14 +17,22 @@ import apsw
 from cache.clock import Clock, SystemClock
 from cache.codec import encode_key
 from cache.entries import UNKNOWN
-from cache.errors import ClosedError, ConfigError, OverloadedError, RejectedError, UnavailableError
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    ConfigError,
+    OverloadedError,
+    RejectedError,
+    UnavailableError,
+)
 from cache.forks import watch
 from cache.keys import Key
 from cache.store import machine
+from cache.store.counts import AddCalls, Tally
 from cache.store.files import Files
 from cache.store.folder import Life, Place, join
 from cache.store.header import BORN_AT, LIFETIME, READ_MASK, SETTINGS, SIZE, STAMP_SHIFT, USED_AT
-from cache.store.operation import At, Operation, locate
+from cache.store.operation import At, Operation, locate, parts
 from cache.store.settings import AT, ReadSettings, State, Statement
 from cache.store.shards import BusyError
 from cache.threads import singleton
@@ -46,12 +54,17 @@ REMEMBERED_BYTES: Final = 300
 
 LIMIT_MIN: Final = 1 << 20
 
+COUNT_SHARDS: Final = 3
+"""Shards to which a process offers its counts in turn, so that it need not wait for a lock."""
+
 Prepare = Callable[[Files, bool], None]
 """Called before the first process uses the files, and told whether the store has never served."""
 
 
 class User(Protocol):
     """An opened cache."""
+
+    tally: Tally
 
     def forked(self) -> None:
         """Note that this process is a forked child. This must not call the store."""
@@ -98,7 +111,8 @@ class Store:
         self.notice_fork()
         with self._opening:
             if place is not None and self.place is not None:
-                if not self._users or place.kept is not None or place.lifetime is None:
+                is_open_to_change = not self._users or self.place.is_visit
+                if is_open_to_change or place.kept is not None or place.lifetime is None:
                     if place != self.place:  # The next call checks the new settings.
                         self._close_files()
                     self.place = place
@@ -110,9 +124,25 @@ class Store:
         self.notice_fork()
         with self._opening:
             if self._users.pop(user, None) is not None:
+                self._publish(user)
                 self._settings_seen, self.files.trusted_until = -1, -math.inf
                 if not self._users:
                     self._close_files()
+
+    def publish(self) -> None:
+        """Add this process's calls to the store's counts now, instead of at the next review."""
+        self.notice_fork()
+        try:
+            self._thread.is_inside = True
+            with self._opening:
+                self._publish(*self._users)
+        finally:
+            self._thread.is_inside = False
+
+    @property
+    def is_visited(self) -> bool:
+        """Whether this process only looks in; see `Place.is_visit`."""
+        return self.place is not None and self.place.is_visit
 
     def now(self) -> float:
         """Return the store's time."""
@@ -209,12 +239,24 @@ class Store:
             times, now = files.header.times, moment + files.settings.origin
             if files.life is not None and now < times[BORN_AT] + TRUST_SECONDS:
                 raise BusyError("the store has just begun")
-            times[USED_AT] = now
+            if not self.is_visited:
+                times[USED_AT] = now
             if moment >= self._review_at or files.header.numbers[SETTINGS] != self._settings_seen:
                 self._review(files)
+                self._publish(*self._users)
                 self._review_at = moment + REVIEW_SECONDS
             files.trusted_until = moment + TRUST_SECONDS
             return files
+
+    def _publish(self, *users: User) -> None:
+        for user in users:
+            if not (calls := user.tally.take()) or self.files.life is None:
+                continue
+            with suppress(CacheError):  # A full disk loses the counts, and fails no call.
+                for at in parts("")[:COUNT_SHARDS]:
+                    with suppress(BusyError):
+                        self.files.run(AddCalls(at, calls))
+                        break
 
     def _leave_parent(self) -> None:
         files = self.files
@@ -248,7 +290,8 @@ class Store:
                 ) from error
             kind = UnavailableError if error.errno in (errno.EMFILE, errno.ENFILE) else ConfigError
             raise kind(f"the cache's folder cannot be used: {error}") from error
-        life.header.times[LIFETIME] = place.lifetime or 0.0
+        if not place.is_visit:
+            life.header.times[LIFETIME] = place.lifetime or 0.0
         if life.home != place.meeting.resolve():
             atexit.unregister(self._close_at_exit)
             atexit.register(self._close_at_exit)
@@ -298,7 +341,7 @@ class Store:
         if files.life is None:
             self.files = Files(None, self._monotonic, files.settings.origin)
         elif files.pid == os.getpid():
-            if files.life.is_current():
+            if files.life.is_current() and not self.is_visited:
                 files.header.times[USED_AT] = self.now()
             files.life.leave()
         else:
