@@ -18,6 +18,7 @@ from cache.errors import CacheError, ClosedError, IndeterminateError, Unavailabl
 
 if TYPE_CHECKING:
     from cache.cli.members import Members
+    from cache.cli.visit import Visit
     from cache.cluster.client.member import RemoteMember
 
 READY_INTERVAL: Final = 0.2
@@ -30,7 +31,7 @@ READY_INTERVAL: Final = 0.2
 def stats(*, as_json: bool, target: Target) -> None:
     """Show one member's state and counters."""
 
-    async def read(member: RemoteMember) -> dict[str, Any]:  # Any: numbers, text and flags
+    async def read(member: RemoteMember | Visit) -> dict[str, Any]:  # Any: numbers, text and flags
         return {**await member.inspect("status"), **await member.inspect("stats")}
 
     readings = call_member(target, read)
@@ -63,8 +64,8 @@ def ready(wait: float, *, for_restart: bool, no_data: bool, target: Target) -> N
     """Exit with 0 if this member serves and nothing is left to copy or move, else with 1.
 
     In a rolling restart, wait for this before you stop the next member. With --for-restart, it also checks
-    that the quorums can spare one, as `cache members` does. A host is ready only if one of its
-    processes holds data.
+    that the quorums can spare one, as `cache members` does. A host with `peers` is ready only if
+    one of its processes holds data. A host without them is ready whenever its store opens.
     """
     check = partial(_ready, wait=wait, for_restart=for_restart, no_data=no_data)
     unfinished = observe(target, check)
@@ -133,7 +134,7 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
     so stop such an application instead. The exception is a host member, at the address that
     siblings list in `peers`: it only passes on its vote, and the workers keep serving.
     """
-    if target.app is not None:
+    if target.app is not None and (target.find()[0] or not target.has_store()):
         raise click.UsageError("drain stops one member: name it with --at instead of --app")
     receipt = call_member(target, lambda member: member.drain(timeout=wait))
     say(json.dumps(receipt) if as_json else describe_receipt(receipt))

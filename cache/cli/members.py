@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import Any, Final, Literal
 
 from cache.cli.options import Target
+from cache.cli.visit import Visit
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.client.member import RemoteMember
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.observer import Observer
 from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, UnavailableError
+from cache.ports.reports import ADDRESS as STORE
 
 # Any: MessagePack values, in this whole module.
 
@@ -22,16 +24,17 @@ NO_RESPONSE: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
 
 
 class Members:
-    """Reaches the members of a cluster: the one at `target.at`, or the current workers of an application."""
+    """Reaches the member at `target.at`, or an application: its workers with `peers`, or else its store."""
 
     def __init__(self, target: Target, *, member_timeout: float = MEMBER_TIMEOUT) -> None:
         self._target = target
         self._member_timeout = min(member_timeout, target.timeout)
         self._secret = target.secret
         self._client: ClusterClient | None = None
+        self._visit: Visit | None = None
         self.observer = Observer(self.inspect, self._seeds)
 
-    async def first(self) -> RemoteMember:
+    async def first(self) -> RemoteMember | Visit:
         """Return the first member that responds.
 
         Raises:
@@ -66,14 +69,17 @@ class Members:
     def _seeds(self) -> list[Address]:
         found, secret = self._target.find()
         self._secret = secret or self._secret
-        return list(map(Address, found))
+        return list(map(Address, found)) or [STORE] * self._target.has_store()
 
     async def inspect(self, address: Address, what: str) -> Any:
         """Return the report `what` of the member at `address`. Raises `CacheError` if it does not respond."""
         return await (await self._member(address, self._member_timeout)).inspect(what)
 
-    async def _member(self, address: Address, timeout: float) -> RemoteMember:
+    async def _member(self, address: Address, timeout: float) -> RemoteMember | Visit:
         """Return the member at `address`. New workers may have a new secret, which needs a new client."""
+        if address == STORE and (app := self._target.app) is not None:
+            self._visit = self._visit or Visit(app, self._target.directory, self._target.timeout)
+            return self._visit
         old = client = self._client
         if client is None or client.config.secret != self._secret:
             files: Any = self._target.tls

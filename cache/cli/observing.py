@@ -19,6 +19,7 @@ from cache.errors import UnavailableError
 
 if TYPE_CHECKING:
     from cache.cluster.monitoring.observer import Observer
+    from cache.cluster.monitoring.report_types import StoreReport
     from cache.cluster.monitoring.view_types import (
         EventRow,
         ExplainedKey,
@@ -34,6 +35,8 @@ MEASURE_TIME: Final = 2.0
 
 WIDTH: Final = 100
 KEY_LENGTH_MAX: Final = 48
+
+NO_KEYS: Final = "One host tracks no hot or slow keys, because its calls pass no owner."
 
 
 @click.command()
@@ -81,8 +84,8 @@ def keys(*, as_json: bool, target: Target) -> None:
         await _warn_of_missing_reports(observer)
         return await observer.keys()
 
-    found = _observe(target, read)
-    _print(found if as_json else _keys(found), as_json=as_json)
+    found, is_one_host = _observe(target, lambda observer: _with_kind(observer, read))
+    _print(found if as_json else [NO_KEYS] if is_one_host else _keys(found), as_json=as_json)
 
 
 @click.command()
@@ -135,17 +138,24 @@ def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) ->
         found = [await observer.explain(name, key) for name in names]
         return [one for one in found if one["present"] or map_name], len(names)
 
-    found, map_count = _observe(target, read)
-    _print(found if as_json else _explained(found), as_json=as_json)
+    (found, map_count), is_one_host = _observe(target, lambda observer: _with_kind(observer, read))
+    _print(found if as_json else _explained(found, is_one_host=is_one_host), as_json=as_json)
     if not any(one["present"] for one in found):
         place = f"map {map_name!r}" if map_name else "any map"
-        if map_count >= MAPS_MAX:  # A member lists no more.
+        if map_count >= MAPS_MAX and not is_one_host:  # A member lists no more.
             place = f"the first {map_count} maps; name its map with --map"
         fail(f"no key {key!r} in {place}", NOT_FOUND)
 
 
 def _observe(target: Target, read: Callable[[Observer], Awaitable[R]]) -> R:
     return observe(target, lambda members: read(members.observer))
+
+
+async def _with_kind(
+    observer: Observer, read: Callable[[Observer], Awaitable[R]]
+) -> tuple[R, bool]:
+    """Return the result of `read`, and whether it is about a host without `peers`."""
+    return await read(observer), "store" in (await observer.picture()).view
 
 
 async def _measure(observer: Observer) -> None:
@@ -195,6 +205,28 @@ def _state(overview: Overview) -> Iterator[str]:
 
 def _members(overview: Overview) -> Iterator[str]:
     yield from _state(overview)
+    yield from _host(overview, store) if (store := overview["store"]) else _member_table(overview)
+    restart = overview["restart"]
+    verdict = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
+    yield from _wrapped(f"May a member restart? {'Yes' if store else verdict}. {restart['why']}")
+    if restart["command"]:
+        yield f"  {restart['command']}"
+
+
+def _host(overview: Overview, store: StoreReport) -> Iterator[str]:
+    (host,) = overview["members"]
+    row = (
+        *(host["name"], count(store["processes"]), count(store["entries"])),
+        *(size(host["memory"]), size(host["memory_limit"]), count(store["evicted"])),
+        *(count(store["expired"]), count(store["queued"]), duration(host["uptime"])),
+    )
+    losses = ("evicted", "expired")
+    headings = ("host", "processes", "entries", "memory", "limit", *losses, "queued", "up")
+    yield from table(headings, [row], right=range(1, 9))
+    yield from (f"The store is in {store['folder']}", "")
+
+
+def _member_table(overview: Overview) -> Iterator[str]:
     rows = [
         (
             one["name"] + "*" * bool(one["coordinator"]),
@@ -219,11 +251,6 @@ def _members(overview: Overview) -> Iterator[str]:
     )
     yield from table(headings, rows, right=range(3, 9))
     yield from ("* coordinator", "")
-    restart = overview["restart"]
-    verdict = f"Yes, {restart['next']} is next" if restart["safe"] else "No"
-    yield from _wrapped(f"May a member restart? {verdict}. {restart['why']}")
-    if restart["command"]:
-        yield f"  {restart['command']}"
 
 
 def _maps(found: list[MapRow]) -> list[str]:
@@ -259,6 +286,10 @@ def _keys(found: NotableKeys) -> Iterator[str]:
 
 def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> Iterator[str]:
     yield from _state(overview)
+    busiest = sorted(all_maps, key=lambda one: -(one["reads"] or 0) - (one["writes"] or 0))
+    if store := overview["store"]:
+        yield from (*_host(overview, store), *_maps(busiest))
+        return
     rows = [
         (
             *(one["name"], one["state"], count(one["calls"])),
@@ -269,7 +300,6 @@ def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> I
     ]
     headings = ("member", "state", "calls/s", "p50", "p99", "lag", "memory", "limit")
     yield from (*table(headings, rows, right=range(2, 8)), "")
-    busiest = sorted(all_maps, key=lambda one: -(one["reads"] or 0) - (one["writes"] or 0))
     yield from (*_maps(busiest[:5]), "", *_keys(all_keys))
 
 
@@ -285,15 +315,17 @@ def _events(found: list[EventRow]) -> Iterator[str]:
             yield from _wrapped(f"{one['map']} {one['key']}: {fate}", indent)
 
 
-def _explained(found: list[ExplainedKey]) -> Iterator[str]:
+def _explained(found: list[ExplainedKey], *, is_one_host: bool) -> Iterator[str]:
     for number, one in enumerate(found):
-        facts = {
-            "key": one["key"],
-            "map": one["map"],
-            "partition": f"{one['partition']}, epoch {one['epoch']}",
-            "owner": f"{one['owner']} at {one['address']}" if one["owner"] else "nobody",
-            "copies": ", ".join(one["copies"]) or "no other member has one",
-        }
+        facts = {"key": one["key"], "map": one["map"]}
+        if is_one_host:
+            facts["owner"] = f"{one['owner']}; one host has no partitions or copies"
+        else:
+            facts |= {
+                "partition": f"{one['partition']}, epoch {one['epoch']}",
+                "owner": f"{one['owner']} at {one['address']}" if one["owner"] else "nobody",
+                "copies": ", ".join(one["copies"]) or "no other member has one",
+            }
         if one["owner"] not in (None, one["seen_by"]):
             facts["seen by"] = f"{one['seen_by']}, because the owner does not respond"
         if one["present"]:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import urlencode
 
 import click
+
+if TYPE_CHECKING:
+    from cache.store.folder import Place
 
 DEFAULT_AT: Final = "127.0.0.1:7400"
 
@@ -55,13 +58,31 @@ class Target:
                 secret = register.secret()
         return found, secret
 
+    def has_store(self) -> bool:
+        """Return whether the application has a store on this host."""
+        return self.app is not None and (self._place(self.app).home() / "header").exists()
+
+    def _place(self, app: str) -> Place:
+        from cache.store.folder import Place
+
+        return Place.of(app, self.directory, None, None)
+
+    def _stored_apps(self, app: str) -> list[str]:
+        """Return the applications whose stores lie beside the place of `app`."""
+        meeting = self._place(app).meeting
+        ending = meeting.name.removeprefix(app)
+        names = (one.name.removesuffix(ending) for one in meeting.parent.glob(f"*{ending}"))
+        return sorted(name for name in names if replace(self, app=name).has_store())
+
     def describe_failure(self, reason: str) -> str:
         """Return the message for a cluster that does not respond."""
-        if self.app is not None and not self.find()[0]:
+        if self.app is not None and not self.find()[0] and not self.has_store():
+            others = ", ".join(self._stored_apps(self.app))
             return (
-                f"no worker of cluster://siblings/{self.app} is running; start the application first, run"
-                " this as the same user, and pass --directory if its URL has one; a worker that does not"
-                " start its cache joins only at its first call"
+                f"cluster://siblings/{self.app} has no store here, and no worker of it is running"
+                f"{others and f' (these have a store: {others})'}; start the application first, run this"
+                " as the same user, and pass --directory if its URL has one; a worker opens its cache"
+                " only at its first call"
             )
         if self.app is not None and "secret differs" in reason:
             reason += (

@@ -10,6 +10,7 @@ from cache.cli.outcome import NO_CONNECTION, fail, run
 
 if TYPE_CHECKING:
     from cache.cli.members import Members
+    from cache.cli.visit import Visit
     from cache.cluster.client.member import RemoteMember
 
 T = TypeVar("T")
@@ -20,7 +21,7 @@ def observe(target: Target, read: Callable[[Members], Awaitable[T]]) -> T:
     return run(_use(target, lambda members: _or_exit(target, read(members))))
 
 
-def call_member(target: Target, request: Callable[[RemoteMember], Awaitable[T]]) -> T:
+def call_member(target: Target, request: Callable[[RemoteMember | Visit], Awaitable[T]]) -> T:
     """Return the result of `request` at the first member that responds."""
 
     async def call_first(members: Members) -> T:

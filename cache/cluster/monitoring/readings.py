@@ -31,7 +31,7 @@ class Reading(NamedTuple):
 
 def describe(name: str, kind: str) -> Reading:
     """Return the description of a counter or a gauge, also of one that only a later release has."""
-    texts = (COUNTERS if kind == "counter" else GAUGES).get(name)
+    texts = (COUNTERS if kind == "counter" else GAUGES).get(name) or HOST_GAUGES.get(name)
     return Reading(name, kind, *(texts or ("A reading of another release.",)))
 
 
@@ -45,11 +45,11 @@ DURATIONS: Final = Reading(
 # The tables keep one reading in one or two lines.
 # fmt: off
 BY_MAP: Final[Mapping[MapField, Reading]] = {
-    "hits": Reading("map.hits", "counter", "Reads of this process that found a value."),
-    "misses": Reading("map.misses", "counter", "Reads of this process that found no value.",
+    "hits": Reading("map.hits", "counter", "Reads of this member that found a value."),
+    "misses": Reading("map.misses", "counter", "Reads of this member that found no value.",
         "Look for evictions, lost partitions or a short time to live."),
-    "sets": Reading("map.sets", "counter", "Values that this process stored."),
-    "deletes": Reading("map.deletes", "counter", "Entries that this process deleted."),
+    "sets": Reading("map.sets", "counter", "Values that this member stored."),
+    "deletes": Reading("map.deletes", "counter", "Entries that this member deleted."),
     "evicted": Reading("map.evictions", "counter", "Entries that this member evicted as their owner.",
         "If the hit rate falls, raise the limit or add members."),
     "entries": Reading("map.entries", "gauge", "Entries that this member owns.",
@@ -70,6 +70,13 @@ BY_TASK: Final[Mapping[str, Reading]] = {
     "rate": Reading("runs.ended_per_second", "gauge", "Runs that ended in the last minute, per second."),
 }
 """The readings of each task, by their field in the dashboard's `tasks`. Only `cache dashboard` has them."""
+
+HOST_GAUGES: Final[Mapping[str, tuple[str, str]]] = {
+    "host.memory_limit_bytes": ("The memory limit of the host's store.", NORMAL),
+    "host.processes": ("Processes that have the host's store open.",
+        "Outside reloads, look for processes that do not exit."),
+}
+"""The readings that only a host without `peers` has."""
 
 COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "discovery.failures": ("Lookups or announcements of the discovery that failed.",

@@ -75,6 +75,19 @@ class ViewedMember(ListedMember):
     is_self: bool
 
 
+class StoreReport(TypedDict):
+    """The store that the processes of a host without `peers` share."""
+
+    folder: str
+    processes: Count
+    entries: Count
+    evicted: Count
+    expired: Count
+    """Entries that the store has lost since it began."""
+    queued: Count
+    """Writes that wait for their database."""
+
+
 class ViewReport(TypedDict):
     """`inspect("view")`: the cluster as one member sees it."""
 
@@ -87,6 +100,8 @@ class ViewReport(TypedDict):
     version: str
     members: Annotated[list[ViewedMember], Meta(min_length=1)]
     """The live members, oldest first."""
+    store: NotRequired[StoreReport]
+    """Only a host without `peers` has this. It is then the only member, and has one partition."""
     admit: str
     awaits_approval: bool
     member_quorum: Count

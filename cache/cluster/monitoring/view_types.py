@@ -13,6 +13,7 @@ from cache.cluster.monitoring.report_types import (
     EventReport,
     KeyReport,
     MemberIdentity,
+    StoreReport,
     WriteConflict,
 )
 
@@ -89,6 +90,8 @@ class Overview(TypedDict):
     members: list[MemberRow]
     copies: CopyCounts
     restart: RestartAdvice
+    store: StoreReport | None
+    """The store of a host without `peers`, which is then the only member."""
 
 
 class PartitionHolders(TypedDict):

@@ -115,7 +115,8 @@ def overview(picture: Picture) -> Overview:
             "seconds_left": left,
             "lost": len(_lost(picture)),
         },
-        "restart": _restart(picture, rows, outages),
+        "restart": _restart_host(view) if "store" in view else _restart(picture, rows, outages),
+        "store": view.get("store"),
     }
 
 
@@ -426,7 +427,7 @@ def _problems_of_members(
         todo = "Look for a blocking call there, or a busy host."
         yield _problem("look", f"{row['name']} is slow.", row["why"] or "", todo)
     is_alone = _holder_count(view) == 1 and not named("dead") and not has_outage
-    if is_alone and view["replica_quorum"][0] == 1:
+    if is_alone and view["replica_quorum"][0] == 1 and "store" not in view:
         detail = "One member holds all data. If it dies, the data is gone."
         yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")
 
@@ -452,6 +453,11 @@ def _voters_stopped(group: GroupRow, stops: list[list[ViewedMember]]) -> int:
     running = {one["member"] for one in group["voters"] if one["state"] != "gone"}
     counts = [sum(one["name"] in running for one in stop) for stop in stops]
     return max([1, *counts]) if group["voters"] else 0
+
+
+def _restart_host(view: ViewReport) -> RestartAdvice:
+    why = "The entries stay in the store, however the processes stop."
+    return {"safe": True, "next": view["seen_by"], "command": None, "why": why}
 
 
 def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -> RestartAdvice:

@@ -1,0 +1,101 @@
+"""Counts what the store of a host holds, and the calls that its processes have published."""
+
+from __future__ import annotations
+
+import math
+import operator
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec.msgpack import decode
+
+from cache.backends.direct import DirectBackend
+from cache.features.drivers import drive
+from cache.features.stores.operations import PENDING, Pending
+from cache.store.counts import Calls, calls_in
+from cache.store.eviction import Purge
+from cache.store.operation import Operation, parts
+from cache.store.policies import HIDDEN
+from cache.store.rows import Rows, Totals
+
+FAILURE_SAMPLE: Final = 8
+"""Queued writes of each shard that show whether a map's database fails."""
+
+
+@dataclass(frozen=True, slots=True)
+class MapCensus:
+    """The figures of one map."""
+
+    totals: Totals = field(default_factory=Totals)
+    calls: Calls = field(default_factory=Calls)
+    queued: int = 0
+    """Writes that its database has yet to take."""
+    is_failing: bool = False
+
+    def plus(self, other: MapCensus) -> MapCensus:
+        """Return the figures of two shards together."""
+        return MapCensus(
+            Totals(*map(operator.add, self.totals, other.totals)),
+            self.calls.plus(other.calls),
+            self.queued + other.queued,
+            self.is_failing or other.is_failing,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Census:
+    """The figures of a store."""
+
+    maps: dict[str, MapCensus]
+    bytes: int
+    pinned: int
+    """The bytes that count towards the limit, and those of them that are never evicted."""
+
+    @property
+    def total(self) -> MapCensus:
+        """The figures of all maps together."""
+        total = MapCensus()
+        for one in self.maps.values():
+            total = total.plus(one)
+        return total
+
+
+def take_census(backend: DirectBackend) -> Census:
+    """Read all shards. The time does not depend on the number of entries."""
+    backend.store.publish()
+    maps: dict[str, MapCensus] = {}
+    size = pinned = 0
+    for part in parts(""):
+        shard, has_due = drive(backend.run(_CountShard(part)))
+        if has_due:  # Only writers free expired entries, and there may be none.
+            backend.send(Purge(part))
+            shard, _ = drive(backend.run(_CountShard(part)))
+        for name, one in shard.maps.items():
+            maps[name] = maps.get(name, MapCensus()).plus(one)
+        size, pinned = size + shard.bytes, pinned + shard.pinned
+    return Census(dict(sorted(maps.items())), size, pinned)
+
+
+class _CountShard(Operation[tuple[Census, bool]], frozen=True):
+    """Returns the figures of a shard, and whether they include expired entries."""
+
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> tuple[Census, bool]:
+        totals, calls, backed = rows.totals(), calls_in(rows, now), rows.settings.backed
+        maps = {
+            name: MapCensus(
+                totals.get(name, Totals()),
+                calls.get(name, Calls()),
+                *(_queue(rows, name) if name in backed else (0, False)),
+            )
+            for name in {*totals, *calls, *backed}
+            if name and HIDDEN not in name
+        }
+        return Census(maps, *rows.bytes_used()), rows.has_due(now)
+
+
+def _queue(rows: Rows, name: str) -> tuple[int, bool]:
+    first = rows.records.due(PENDING + name, math.inf, FAILURE_SAMPLE)
+    is_failing = any(decode(record, type=Pending).failures for _, record in first)
+    return rows.records.count(PENDING + name), is_failing
