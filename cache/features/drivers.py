@@ -103,13 +103,16 @@ class Tasks:
         """Cancel all tasks, and wait for those of this loop."""
         here = None if not self._running or await is_blocking() else running_loop()
         tasks = self._running.copy()
-        for task in tasks:
+        for task in list(tasks):
             if (loop := task.get_loop()) is not here:
                 self._running.discard(task)
                 with suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(task.cancel)
+                tasks.discard(task)
+            else:
+                task.add_done_callback(tasks.discard)
         if here is not None:
-            await cancel_and_wait((tasks & self._running) - {asyncio.current_task()})
+            await cancel_and_wait(tasks)
 
 
 class _Planned:
