@@ -276,10 +276,8 @@ class Store:
                     user.forked()
 
     def _open(self, place: Place) -> Files:
-        opened = (store.files for store in list(_stores().values()))
-        in_use = {one.life.home for one in opened if one.life and not one.is_closed}
         try:
-            life = join(place, self._prepare_life, in_use)
+            life = join(place, self._prepare_life, open_homes())
         except FileNotFoundError as error:
             raise BusyError(f"{error.filename} was removed") from None
         except (OSError, apsw.Error) as error:
@@ -375,6 +373,12 @@ class Store:
             lock.release()
         if held and self.files.pid != os.getpid():
             self._leave_parent()
+
+
+def open_homes() -> set[Path]:
+    """Return the folders of the stores that this process has open."""
+    opened = (store.files for store in list(_stores().values()))
+    return {one.life.home for one in opened if one.life and not one.is_closed}
 
 
 @singleton
