@@ -52,7 +52,9 @@ from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import check_owners
 from cache.forks import watch
 from cache.logs import GuardedLogger
+from cache.store import folder as stores
 from cache.store.private import network_namespace, runtime_folder
+from cache.store.store import open_homes
 
 logger = GuardedLogger(__name__)
 
@@ -224,6 +226,7 @@ class SiblingsPresence(Presence, StreamPaths):
         self._joined_earlier: set[str] = set()
         """The registrations of the siblings that were in the cluster when this node entered."""
         self._log_folder: Path | None = None
+        self._store: stores.Place | None = None
         self._touched_at = -math.inf
 
     def __repr__(self) -> str:
@@ -256,7 +259,8 @@ class SiblingsPresence(Presence, StreamPaths):
 
         Raises:
             ConfigError: another user could have created the folder or a file in it; `peers` does not identify
-                this host; or `peers` is set without a secret; or the folder cannot be written.
+                this host; or `peers` is set without a secret; or the folder cannot be written; or processes
+                without `peers` use this name.
         """
         if config.peers and config.secret is None:
             raise ConfigError(
@@ -264,6 +268,9 @@ class SiblingsPresence(Presence, StreamPaths):
                 " environment variable that has it"
             )
         logs = self._siblings.log_folder(config.data_dir)
+        kept = config.dump_dir or config.data_dir
+        self._store = stores.Place.of(self._siblings.app, self._siblings.directory, kept, math.inf)
+        _reject_store_in_use(self._store)
         # The default directory depends on environment variables, which may change before the dump.
         self._siblings = replace(self._siblings, directory=self._siblings.folder().parent)
         register = Register(self._siblings.folder())
@@ -389,6 +396,7 @@ class SiblingsPresence(Presence, StreamPaths):
         """
         assert self._register is not None, "enter comes first"
         assert self._config is not None, "enter comes first"
+        assert self._store is not None, "enter comes first"
         host = None if self._host_member is None else self._host_member.advertise
         digest = _cluster_digest(self._config)
         self._seen.add(address)
@@ -397,6 +405,7 @@ class SiblingsPresence(Presence, StreamPaths):
             self._register.enrol(address, host, cluster_digest=digest)
             if host is not None:
                 _reject_other_apps(self._register.folder, host, digest)
+            _end_store(self._store)  # A store's first process sees this member from now on.
 
     async def find(self) -> Sequence[Address]:
         """Return the siblings that are in the cluster and have not been replaced, and the host member."""
@@ -567,6 +576,29 @@ class SiblingsPresence(Presence, StreamPaths):
             if address in self._seen
             else address
         )
+
+
+def _homes_of(store: stores.Place) -> set[Path]:
+    """Return the folders that can have the store. A reboot removes the link to the one in `data_dir`."""
+    return {store.home(), (store.kept or store.meeting).resolve()}
+
+
+def _reject_store_in_use(store: stores.Place) -> None:
+    """Raise `ConfigError` if processes without `peers` serve this name from the host's store."""
+    for home in _homes_of(store):
+        if home in open_homes() or stores.is_in_use(home):
+            raise ConfigError(
+                f"peers: processes without peers= serve this name from the store in {home}, and would not"
+                " see the cluster's writes. Give all processes the same URL, and stop those first"
+            )
+
+
+def _end_store(store: stores.Place) -> None:
+    """Drop the host's store, which would bring back old values once `peers` is removed."""
+    _reject_store_in_use(store)
+    for home in _homes_of(store):
+        if stores.end(home):
+            logger.warning("store.dropped folder=%s: this name now runs with peers", home)
 
 
 def _cluster_digest(config: ClusterConfig) -> str:
