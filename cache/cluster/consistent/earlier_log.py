@@ -6,19 +6,27 @@ and ids would restart unnoticed.
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import socket
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from cache.cluster.discovery.hosts import host_link, name_of
 from cache.cluster.raft.founding import group_count
 from cache.cluster.transport.names import is_name
-from cache.errors import UnavailableError
+from cache.errors import ConfigError, UnavailableError
+from cache.file_locks import lock_file, unlock_file
 from cache.file_owners import make_folders
 from cache.logs import GuardedLogger
+from cache.store.private import make_private_folder
+
+if TYPE_CHECKING:
+    from cache.cluster.discovery.siblings import Siblings
 
 logger = GuardedLogger(__name__)
 
@@ -27,6 +35,9 @@ RAFT_USED: Final = "raft.used"
 
 The host's store proves nothing, because it exists even if it is never used.
 """
+
+MOVE_TIMEOUT: Final = 5.0
+MOVE_POLL_INTERVAL: Final = 0.005
 
 
 def reject_other_groups(folder: Path, name: str) -> None:
@@ -109,6 +120,55 @@ def reject_other_folder(folder: Path, link: Path) -> None:
             make_folders(folder)
             link.symlink_to(folder.resolve())
     _reject_other_target(folder, link)
+
+
+def claim_host_log(folder: Path, root: Path, siblings: Siblings, data_dir: str | None) -> None:
+    """Make `folder` the only place for the shared log of a host whose store lies in `root`.
+
+    Members with `peers` and release 0.1 use a folder in `TMPDIR`. A log from there moves to `root`, which all
+    processes of the host agree on. Both places get a link, so that each notices another setting.
+
+    Raises:
+        UnavailableError: this host has used another log.
+    """
+    earlier, earlier_link = siblings.log_folder(data_dir), siblings.log_link()
+    links = [root / earlier_link.name]
+    with suppress(OSError, ConfigError):  # Then no member has used `TMPDIR`, and none can.
+        make_private_folder(earlier_link.parent)
+        links.append(earlier_link)
+        reject_earlier_log(earlier, (), "", has_vote=False)
+        _move_log(earlier, folder, earlier_link)
+    reject_earlier_log(folder, (), "", has_vote=False)
+    for link in links:  # A process that is refused must leave no link.
+        _reject_other_target(folder, link)
+    for link in links:
+        reject_other_folder(folder, link)
+
+
+def _move_log(earlier: Path, folder: Path, link: Path) -> None:
+    """Move a log, maybe to another file system. After a failure, `link` still leads to all of it."""
+    if not any(earlier.glob("main*.[0-9]*")) or (folder.exists() and folder.samefile(earlier)):
+        return
+    descriptor = os.open(folder.parent, os.O_RDONLY)
+    try:
+        deadline = time.monotonic() + MOVE_TIMEOUT
+        while not lock_file(descriptor):
+            if time.monotonic() > deadline:
+                raise UnavailableError(
+                    f"another process is moving {earlier} to {folder}; try again"
+                )
+            time.sleep(MOVE_POLL_INTERVAL)
+        if earlier.exists() and not folder.exists():
+            draft = folder.with_name(f"{folder.name}-new")
+            shutil.rmtree(draft, ignore_errors=True)
+            shutil.copytree(earlier, draft)
+            draft.rename(folder)
+            shutil.rmtree(earlier)
+            if not link.exists():
+                link.unlink(missing_ok=True)
+    finally:
+        unlock_file(descriptor)  # A forked child may have the descriptor, too.
+        os.close(descriptor)
 
 
 def record_host_folder(folder: Path, link: Path) -> None:

@@ -1,0 +1,162 @@
+"""All processes, threads and event loops of a host share one log of consistent structures."""
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+import uuid
+from contextlib import contextmanager
+
+import pytest
+
+import cache
+from tests.ports import free_port
+from tests.releases.fixtures import unpack
+
+HOLD = """
+import sys, cache
+with cache.SyncCache.open(sys.argv[1]).consistent_lock("printer") as token:
+    print(int(token), flush=True)
+    sys.stdin.readline()
+"""
+
+FORK = """
+import asyncio, os, sys, cache
+shop = cache.SyncCache.open(sys.argv[1])
+with shop.consistent_lock("printer"):
+    if not (child := os.fork()):
+        with shop.consistent_lock("other"):
+            os._exit(0 if shop.consistent_lock("printer").locked() else 1)
+    assert 0 == os.waitpid(child, 0)[1]
+    assert shop.consistent_lock("printer").locked()
+"""
+
+
+@contextmanager
+def holder(url, **variables):
+    """Run a process that holds the lock, and give the process and its token."""
+    command = [sys.executable, "-c", HOLD, url]
+    with subprocess.Popen(command, stdin=-1, stdout=-1, env=os.environ | variables) as process:
+        try:
+            yield process, int(process.stdout.readline())
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def app(tmp_path, monkeypatch):
+    """A name whose store lies in the default place, and two folders for `TMPDIR`."""
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    for name in "ab":
+        (tmp_path / name).mkdir(0o700)
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "a"))
+    yield (name := f"test-{uuid.uuid4().hex}")
+    for parent in ("/dev/shm", "/tmp"):
+        for path in type(tmp_path)(parent).glob(f"cachegrid-{os.geteuid()}/{name}.*"):
+            path.unlink() if path.is_symlink() else shutil.rmtree(path)
+
+
+async def add(shop):
+    return await shop.node.consistent.counter("seats").add(1)
+
+
+async def test_the_lock_of_a_killed_process_is_free(url):
+    async with cache.open(url) as shop:
+        with holder(url) as (process, earlier):
+            assert await shop.node.consistent.lock("printer").locked()
+            process.kill()
+
+            async with shop.node.consistent.lock("printer", wait=5) as token:
+                assert token > earlier
+
+
+async def test_closing_releases_the_locks(url):
+    async with cache.open(url) as shop:
+        async with cache.open(url) as other:
+            await other.node.consistent.lock("printer").acquire()
+
+        assert not await shop.node.consistent.lock("printer").locked()
+
+
+def test_each_event_loop_continues_the_state_and_ends_its_locks(url):
+    shop = cache.open(url)
+
+    async def lock_and_add():
+        await shop.node.consistent.lock("printer", wait=1).acquire()
+        return await add(shop)
+
+    assert [1, 2, 3] == [asyncio.run(lock_and_add()) for _ in range(3)]
+    asyncio.run(shop.close())
+
+
+async def test_a_blocking_and_an_async_caller_exclude_each_other(url):
+    async with cache.open(url) as shop:
+        lock = cache.SyncCache(shop).consistent_lock("printer", wait=0)
+        async with shop.node.consistent.lock("printer"):
+            with pytest.raises(cache.LockTimeoutError):
+                await asyncio.to_thread(lock.acquire)
+
+        await asyncio.to_thread(lock.acquire)
+        assert await shop.node.consistent.lock("printer").locked()
+        assert await asyncio.to_thread(lock.release)
+
+
+def test_a_forked_child_has_sessions_of_its_own(url):
+    subprocess.run([sys.executable, "-W", "ignore", "-c", FORK, url], check=True)
+
+
+async def test_another_data_dir_is_refused(url, tmp_path):
+    async with cache.open(url) as shop:
+        await add(shop)
+
+    async with cache.open(f"{url}&data_dir={tmp_path}/data") as shop:
+        with pytest.raises(cache.UnavailableError, match="data_dir"):
+            await add(shop)
+    async with cache.open(url) as shop:
+        assert 2 == await add(shop)
+
+
+async def test_an_earlier_raft_log_is_refused(url):
+    peers = f"&peers=127.0.0.1:{free_port()}"
+    async with cache.open(url + peers, secret="a secret of sufficient length") as shop:
+        await add(shop)
+
+    async with cache.open(url) as shop:
+        with pytest.raises(cache.UnavailableError, match="with `peers`"):
+            await add(shop)
+
+
+async def test_processes_with_different_tmpdirs_have_one_lock(app, tmp_path):
+    url = f"cluster://siblings/{app}"
+    with holder(url, TMPDIR=str(tmp_path / "b")):
+        async with cache.open(url) as shop:
+            assert await shop.node.consistent.lock("printer").locked()
+
+
+def leave_log(tmpdir, app):
+    """Put the log of 039c8336 where that release kept it by default. It has counted 41 seats."""
+    unpack("shared_log", tmpdir)
+    (root := tmpdir / f"cachegrid-{os.geteuid()}").mkdir(0o700)
+    log = (tmpdir / "run" / "shop.consistent").rename(root / f"{app}.consistent")
+    (root / f"{app}.consistent-link").symlink_to(log)
+
+
+async def test_the_log_in_an_earlier_tmpdir_serves_all_processes(app, tmp_path, monkeypatch):
+    leave_log(tmp_path / "a", app)
+
+    for tmpdir, seats in zip("aba", (42, 43, 44), strict=True):
+        monkeypatch.setenv("TMPDIR", str(tmp_path / tmpdir))
+        async with cache.open(f"cluster://siblings/{app}") as shop:
+            assert seats == await add(shop)
+
+
+async def test_a_second_log_in_another_tmpdir_is_refused(app, tmp_path, monkeypatch):
+    leave_log(tmp_path / "b", app)
+    async with cache.open(f"cluster://siblings/{app}") as shop:
+        await add(shop)
+
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "b"))
+    async with cache.open(f"cluster://siblings/{app}") as shop:
+        with pytest.raises(cache.UnavailableError, match="second log"):
+            await add(shop)
