@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Final, cast
 
-from cache.cluster.owner.processors import MutableEntry
 from cache.cluster.resp.commands import keys, scripts, strings
 from cache.cluster.resp.database import Database, KeyClient
 from cache.cluster.resp.processors import PROCESSORS, version_of
@@ -19,6 +18,7 @@ from cache.codec import encode_key
 from cache.coroutines import run_at_once
 from cache.durations import DEFAULT
 from cache.errors import CodecError
+from cache.features.processors import MutableEntry
 from cache.keys import K, Key, Ttl
 
 # ruff: noqa: D102  (`DistributedMap` documents the methods of `Draft`)
@@ -109,7 +109,7 @@ def run(
     entry: MutableEntry,
     commands: list[list[bytes]],
     watched: list[list[bytes]],
-    context: list[Any],  # Any: a float and two integers
+    context: list[Any],  # Any: a float, two integers and a bool
     *others: MutableEntry,
 ) -> list[object] | None:
     """Run commands, and return their packed replies. Return None if a watched key has another version.
@@ -118,23 +118,25 @@ def run(
         entry: the entry of the first key.
         commands: the words of each command.
         watched: [key, version] of each watched key.
-        context: the sender's wall time, `limits.value_bytes_max` and `limits.resp_output_bytes_max`.
+        context: the sender's wall time, `limits.value_bytes_max`, `limits.resp_output_bytes_max` and
+            `Keyspace.is_replicated`.
         others: the entries of the other keys.
 
     Raises:
         CodecError: the run exceeds a limit, so nothing changes.
     """
-    wall, value_bytes_max, reply_bytes_max = context
+    wall, value_bytes_max, reply_bytes_max, is_replicated = context
     draft = Draft((entry, *others), wall, value_bytes_max)
     if any(version_of(draft.entries[to_key(raw)]) != version for raw, version in watched):
         return None
     replies = [_reply(draft, words) for words in commands]
     size = size_bytes(replies)
     _require(size, reply_bytes_max, "its replies (limits.resp_output_bytes_max)")
-    for key, one in draft.entries.items():
-        if (changed := one.take()) is not None:
-            size += RECORD_BYTES + len(encode_key(key)) + len(changed.value or b"")
-    _require(size, value_bytes_max, "its changes and replies (limits.value_bytes_max)")
+    if is_replicated:
+        for key, one in draft.entries.items():
+            if (changed := one.take()) is not None:
+                size += RECORD_BYTES + len(encode_key(key)) + len(changed.value or b"")
+        _require(size, value_bytes_max, "its changes and replies (limits.value_bytes_max)")
     return [_pack(reply) for reply in replies]
 
 

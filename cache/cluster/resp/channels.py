@@ -17,8 +17,8 @@ from cache.cluster.resp.replies import CommandError, Push, encode
 from cache.cluster.resp.values import as_text
 from cache.cluster.topics.interest import NAMES_MAX
 from cache.cluster.topics.subscription import Subscription
-from cache.cluster.topics.topic import TOPIC_NAME_MAX
 from cache.codec import decode_value, encode_value
+from cache.features.topics.plain import NAME_MAX
 
 MEMBER_SUBSCRIPTIONS_MAX: Final = NAMES_MAX // 2
 """Maximum subscriptions of all clients. It bounds their memory, and leaves names for the application."""
@@ -53,7 +53,7 @@ class SubscriberCounts(Protocol):
 
 
 class Topics(Protocol):
-    """The part of the node's `TopicService` that channels use."""
+    """The topics of a cluster or of a host, as channels use them."""
 
     def add(self, subscription: Subscription) -> Awaitable[None]:
         """Start delivering to `subscription`; return once the responding members know of it."""
@@ -63,7 +63,7 @@ class Topics(Protocol):
         """Stop delivering to `subscription`."""
         ...
 
-    def publish(self, topic: str, value: bytes) -> int:
+    def publish(self, topic: str, value: bytes) -> int | Awaitable[int]:
         """Send a value to the topic's subscribers; return their number."""
         ...
 
@@ -167,7 +167,7 @@ class Channels:
             for name in list(held):
                 self._end(held, name)
 
-    def publish(self, channel: bytes, payload: bytes) -> int:
+    def publish(self, channel: bytes, payload: bytes) -> int | Awaitable[int]:
         """Send a message to the cluster's subscribers; return the number of matching subscriptions."""
         return self._topics.publish(to_topic(channel), encode_value(payload))
 
@@ -194,8 +194,8 @@ def to_topic(name: bytes) -> str:
         CommandError: `name` is empty or too long.
     """
     topic = _UNNAMEABLE.sub(_escape, name.decode(errors="surrogateescape"))
-    if not 1 <= len(topic) <= TOPIC_NAME_MAX:
-        raise CommandError(f"ERR names of channels must have 1 to {TOPIC_NAME_MAX} characters")
+    if not 1 <= len(topic) <= NAME_MAX:
+        raise CommandError(f"ERR names of channels must have 1 to {NAME_MAX} characters")
     return topic
 
 

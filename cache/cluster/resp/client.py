@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.inspection import NodeStats
-from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.resp.channels import Channels, Listening, Topics
+from cache.cluster.resp.database import WholeDatabase
+from cache.cluster.resp.keyspace import Keyspace, Partitions
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2
 from cache.cluster.resp.transaction import Transaction
 from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
+
+if TYPE_CHECKING:
+    from cache.cluster.inspection import NodeStats
 
 DATABASES: Final = 16
 """Number of databases for `SELECT`, the default of Redis."""
@@ -48,6 +51,7 @@ class Shared:
         stats: returns a snapshot of the node.
         topics: carries the messages of channels.
         backlog: limits the bytes that the member holds for its clients.
+        keyspace: by default, the partitions of a cluster.
     """
 
     def __init__(
@@ -56,11 +60,13 @@ class Shared:
         config: ClusterConfig,
         clock: Clock,
         metrics: Metrics,
-        map_of: Callable[[str], DistributedMap[Any]],  # Any: values of all types
+        map_of: Callable[[str], WholeDatabase],
         stats: Callable[[], NodeStats],
         topics: Topics,
         backlog: Backlog,
+        keyspace: Keyspace | None = None,
     ) -> None:
+        self.keyspace = keyspace or Partitions(config, map_of)
         self.config = config
         self.clock = clock
         self.stats = stats
@@ -83,10 +89,10 @@ class Shared:
             prefix="unauthenticated",
         )
         self._map_of = map_of
-        self.maps: dict[int, DistributedMap[Any]] = {}  # Any: values of all types
+        self.maps: dict[int, WholeDatabase] = {}
         """The maps of the databases that clients have used on this member."""
 
-    def map(self, database: int) -> DistributedMap[Any]:  # Any: values of all types
+    def map(self, database: int) -> WholeDatabase:
         """Return the map of a database."""
         found = self.maps.get(database)
         if found is None:
@@ -139,7 +145,7 @@ class Client:
         self.database = database
         self.map = self.shared.map(database)
 
-    def map_of(self, database: int) -> DistributedMap[Any]:  # Any: values of all types
+    def map_of(self, database: int) -> WholeDatabase:
         """Return the map of a database."""
         return self.shared.map(database)
 

@@ -5,7 +5,7 @@ Outside, a handler gets the `Client` and its `DistributedMap`. Inside, it gets a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from cache.keys import K, Key, Ttl
@@ -17,7 +17,9 @@ class Database(Protocol):
     """The methods of `DistributedMap` that commands on keys call."""
 
     # Any: values of all types.
-    def read_here(self, key: Key, missing: object) -> object: ...
+    def read_here(self, key: Key, missing: object) -> object:
+        """Return a value, `ABSENT` if the key is known to be absent, or else `missing`."""
+
     async def get(self, key: Key, default: object) -> object: ...
     async def get_many(self, keys: Iterable[K]) -> dict[K, Any]: ...
     async def exists(self, key: Key) -> bool: ...
@@ -26,6 +28,31 @@ class Database(Protocol):
     async def set_many(self, items: Mapping[K, Any]) -> None: ...
     async def delete_many(self, keys: Iterable[K]) -> int: ...
     async def execute(self, key: Key, function: str, *arguments: Any) -> Any: ...
+
+
+class ReadCounts(Protocol):
+    """The reads of one map in this process."""
+
+    @property
+    def hits(self) -> int: ...
+    @property
+    def misses(self) -> int: ...
+
+
+class WholeDatabase(Database, Protocol):
+    """The further methods that transactions and the commands on all keys call."""
+
+    name: str
+
+    @property
+    def _counts(self) -> ReadCounts: ...
+    def partition_of(self, key: Key) -> int: ...
+    def scan(self, prefix: str) -> AsyncIterator[Key]: ...
+    async def size(self) -> int: ...
+    async def clear(self) -> int: ...
+    async def _execute_together(
+        self, keys: Sequence[Key], function: str, *arguments: Any
+    ) -> Any: ...
 
 
 class KeyClient(Protocol):

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Final
 
-from cache.cluster.owner.processors import KEPT, MutableEntry
 from cache.cluster.resp.numbers import (
     FLOAT_BYTES_MAX,
     add_floats,
@@ -21,6 +20,7 @@ from cache.cluster.resp.numbers import (
 )
 from cache.cluster.resp.replies import CommandError
 from cache.cluster.resp.values import text_of
+from cache.features.processors import MutableEntry
 from cache.keys import INT64_MAX, INT64_MIN
 
 NOT_WHOLE: Final = "ERR value is not an integer or out of range"
@@ -56,8 +56,10 @@ def set_value(
         return [False, old]
     if not keep_ttl:
         entry.delete()  # This removes the tags, as a plain `SET` does.
-    if ttl is None or ttl > 0:
-        entry.set(value, KEPT if keep_ttl or ttl is None else ttl)
+    if ttl is None:
+        entry.set(value)
+    elif ttl > 0:
+        entry.set(value, ttl)
     return [True, old]
 
 

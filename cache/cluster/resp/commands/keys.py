@@ -11,14 +11,14 @@ from typing import Final
 from cache.cluster.resp.arguments import SYNTAX, expire_condition, expiry_of, integer, scan_options
 from cache.cluster.resp.client import DATABASES, Client
 from cache.cluster.resp.command import ALL_KEYS, NO_KEYS, ONE_KEY, TWO_KEYS, CommandHandler, command
-from cache.cluster.resp.commands.strings import ABSENT, process
-from cache.cluster.resp.cursors import cursor_of, cut, place_of
+from cache.cluster.resp.commands.strings import process
 from cache.cluster.resp.database import KeyClient
 from cache.cluster.resp.numbers import whole_number
 from cache.cluster.resp.patterns import literal_prefix, matcher
 from cache.cluster.resp.replies import OK, CommandError, Reply, SimpleString
 from cache.cluster.resp.values import NO_TYPE, as_text, from_key, to_key, type_of
 from cache.codec import decode_key
+from cache.entries import ABSENT
 
 NO_KEY: Final = -2
 NO_EXPIRY: Final = -1
@@ -30,12 +30,6 @@ EMBEDDED_BYTES_MAX: Final = 44
 """Length up to which Redis reports the encoding `embstr`."""
 
 CURSOR_DIGITS_MAX: Final = 20
-
-SCAN_CUT_MIN: Final = 1000
-"""Minimum page of one partition's keys, regardless of COUNT, because each page lists the whole partition."""
-
-SCAN_SPAN_MAX: Final = 256
-"""Maximum number of partitions listed at once. A scan starts with one, and doubles until it has enough."""
 
 # -- presence ------------------------------------------------------------------------------------
 
@@ -203,32 +197,14 @@ async def scan(client: Client, words: list[bytes]) -> Reply:
 
 async def _page(client: Client, cursor: int, count: int) -> tuple[int, list[str | bytes | int]]:
     """Return the next cursor, and at least `count` keys unless there are no more."""
-    total = client.shared.config.partition_count
-    partition, place = place_of(cursor)
-    found: list[bytes] = []
-    span = 1
-    while partition < total and len(found) < count:
-        block = range(partition, min(total, partition + span))
-        listed = await client.map.keys_of(block)
-        for partition in block:
-            wanted = max(count - len(found), SCAN_CUT_MIN)
-            taken, next_place = cut(listed[partition], place, wanted)
-            found += taken
-            if next_place is not None:
-                return cursor_of(partition, next_place), [decode_key(key) for key in found]
-            place = 0
-            if len(found) >= count:
-                break
-        partition += 1
-        span = min(2 * span, SCAN_SPAN_MAX)
-    at_end = partition >= total
-    return 0 if at_end else cursor_of(partition), [decode_key(key) for key in found]
+    cursor, found = await client.shared.keyspace.page(client.map.name, cursor, count)
+    return cursor, [decode_key(key) for key in found]
 
 
 async def randomkey(client: Client, words: list[bytes]) -> Reply:
-    """RANDOMKEY; scans from a random partition to the end, and then from the start."""
+    """RANDOMKEY; scans from a random cursor to the end, and then from the start."""
     rng = Random(client.shared.counts.commands.value)
-    cursor = cursor_of(rng.randrange(client.shared.config.partition_count))
+    cursor = client.shared.keyspace.random_cursor(rng)
     ends = 0
     while ends < 2:
         cursor, listed = await _page(client, cursor, 1)

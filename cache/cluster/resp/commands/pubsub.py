@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from cache.cluster.resp.channels import to_topic
 from cache.cluster.resp.client import Client
@@ -61,12 +61,19 @@ async def _each(
     return Several(tuple(responses) or (Push((kind, None, client.subscription_count)),))
 
 
-def publish(client: Client, words: list[bytes]) -> Reply:
+def publish(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
     """PUBLISH channel message; reaches subscribers in the whole cluster."""
     channels = client.shared.channels
+
+    def charged(reached: int) -> int:
+        client.charge(channels.steps(reached, len(words[2])))
+        return reached
+
+    async def charged_later(reached: Awaitable[int]) -> Reply:
+        return charged(await reached)
+
     reached = channels.publish(words[1], words[2])
-    client.charge(channels.steps(reached, len(words[2])))
-    return reached
+    return charged(reached) if isinstance(reached, int) else charged_later(reached)
 
 
 def pubsub_channels(client: Client, words: list[bytes]) -> Reply:

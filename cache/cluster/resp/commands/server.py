@@ -73,7 +73,7 @@ async def _memory(client: Client) -> Fields:
         "used_memory": stats.bytes,
         "used_memory_human": f"{stats.bytes / 2**20:.2f}M",
         "maxmemory_policy": _settings(client)[b"maxmemory-policy"].decode(),
-        "maxmemory": client.shared.config.limits.memory_bytes_max or 0,
+        "maxmemory": client.shared.keyspace.memory_bytes_max() or 0,
     }
 
 
@@ -131,15 +131,15 @@ _SECTIONS: Final[dict[str, Callable[[Client], Awaitable[Fields]]]] = {
 
 
 def _settings(client: Client) -> dict[bytes, bytes]:
-    limits = client.shared.config.limits
+    limits, memory = client.shared.config.limits, client.shared.keyspace.memory_bytes_max()
     return {
         b"appendonly": b"no",
         b"client-query-buffer-limit": b"%d" % limits.resp_query_bytes_max,
         b"cluster-enabled": b"no",
         b"databases": b"%d" % DATABASES,
         b"maxclients": b"%d" % limits.resp_clients_max,
-        b"maxmemory": b"%d" % (limits.memory_bytes_max or 0),
-        b"maxmemory-policy": b"noeviction" if limits.memory_bytes_max is None else b"allkeys-lru",
+        b"maxmemory": b"%d" % (memory or 0),
+        b"maxmemory-policy": b"noeviction" if memory is None else b"allkeys-lru",
         b"notify-keyspace-events": b"",
         b"proto-max-bulk-len": b"%d" % limits.value_bytes_max,
         b"save": b"",

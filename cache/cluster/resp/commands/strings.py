@@ -21,9 +21,8 @@ from cache.cluster.resp.processors import NOT_FINITE, NOT_FLOAT
 from cache.cluster.resp.replies import OK, CommandError, Reply
 from cache.cluster.resp.values import as_text, text_of, to_key
 from cache.durations import DEFAULT
+from cache.entries import ABSENT, UNKNOWN
 from cache.keys import INT64_MIN
-
-ABSENT: Final = object()
 
 
 async def process(client: KeyClient, raw: bytes, name: str, *arguments: object) -> Any:
@@ -42,9 +41,11 @@ async def process(client: KeyClient, raw: bytes, name: str, *arguments: object) 
 
 
 def get(client: KeyClient, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
-    """GET key; replies without a task if this member owns and has the key."""
-    value = client.map.read_here(to_key(words[1]), ABSENT)
-    return read(client, words[1]) if value is ABSENT else text_of(value)
+    """GET key; replies without a task if that takes no wait."""
+    value = client.map.read_here(to_key(words[1]), UNKNOWN)
+    if value is UNKNOWN:
+        return read(client, words[1])
+    return None if value is ABSENT else text_of(value)
 
 
 async def read(client: KeyClient, raw: bytes) -> bytes | None:

@@ -86,7 +86,7 @@ async def watch(client: Client, words: list[bytes]) -> Reply:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     try:
         _count(client, transaction, words)
-        _check_key_count(len(transaction.watched) + len(words) - 1)
+        _check_key_count(client, len(transaction.watched) + len(words) - 1)
         for raw in words[1:]:
             version = await process(client, raw, "cache.resp.version")
             transaction.watched.setdefault((client.database, raw), version)
@@ -167,7 +167,7 @@ def _add(client: Client, transaction: Transaction, row: RespCommand, words: list
         part = transaction.parts.setdefault(partition, PartitionCommands())
         part.keys[raw] = None
         part.key_count += 1
-        _check_key_count(part.key_count)
+        _check_key_count(client, part.key_count)
         if partition not in shares:
             shares[partition] = words[:1] if last < 0 else words
             part.commands.append(shares[partition])
@@ -196,8 +196,8 @@ def _count(client: Client, transaction: Transaction, words: list[bytes]) -> None
         )
 
 
-def _check_key_count(count: int) -> None:
-    if count > KEYS_MAX:
+def _check_key_count(client: Client, count: int) -> None:
+    if count > KEYS_MAX and client.shared.keyspace.is_replicated:
         raise CommandError(
             f"ERR the transaction names over {KEYS_MAX} keys of a partition; split it"
         )
@@ -251,6 +251,7 @@ async def _run_part(
 ) -> list[Reply] | None:
     limits = client.shared.config.limits
     context = [client.wall(), limits.value_bytes_max, limits.resp_output_bytes_max]
+    context.append(client.shared.keyspace.is_replicated)
     keys = [to_key(raw) for raw in part.keys]
     packed = await client.map._execute_together(keys, RUN, part.commands, watched, context)
     return None if packed is None else [unpack(reply) for reply in packed]

@@ -1,0 +1,111 @@
+"""`HostTopics`: joins the channels of the Redis port to the topics of the store.
+
+A message of a Redis client goes straight to the other clients, so they get all channels in one order and
+miss nothing. It also goes into the store, for Python's subscribers. Python's messages come from the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from typing import TYPE_CHECKING, Final
+
+from msgspec.msgpack import encode
+
+from cache.cluster.ids import MemberId
+from cache.cluster.scope import Scope
+from cache.codec import encode_value
+from cache.coroutines import run_at_once
+from cache.errors import CacheError, ClosedError
+from cache.features.backend import Backend
+from cache.features.drivers import drive
+from cache.features.topics import plain
+from cache.features.topics.plain import TOPIC, CountListeners, Publish, TopicCounts
+from cache.globs import expression
+from cache.store.operation import TOPICS
+
+if TYPE_CHECKING:
+    from cache.cluster.topics.subscription import Subscription
+
+QUEUE_MAX: Final = 16_384
+"""Messages of Python that may wait for the port, whose process may be busy."""
+
+RETRY_INTERVAL: Final = 0.1
+
+STEP_BYTES: Final = 8 << 10
+"""Bytes of deliveries that count as one step of `Turns`."""
+
+
+class HostTopics:
+    """The `Topics` of one port. Each subscription is also one in the store, where all processes count it."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._publisher = MemberId(f"{backend.name}-redis-{os.urandom(4).hex()}")
+        self._scope = Scope("resp.channels")
+        self._streams: dict[Subscription, tuple[plain.Subscription, asyncio.Task[None]]] = {}
+        self._of_topic: dict[str, dict[Subscription, None]] = {}
+        self._of_patterns: dict[Subscription, re.Pattern[str]] = {}
+
+    async def add(self, subscription: Subscription) -> None:
+        """Start delivering to `subscription`."""
+        is_pattern, name = subscription.name
+        source = (plain.TopicPattern if is_pattern else plain.Topic)(self._backend, name)
+        stream = await source.subscribe(queue_max=QUEUE_MAX).__aenter__()
+        task = self._scope.spawn(self._forward(stream, subscription), name="forward")
+        self._streams[subscription] = stream, task
+        if is_pattern:
+            self._of_patterns[subscription] = re.compile(expression(name), re.DOTALL)
+        else:
+            self._of_topic.setdefault(name, {})[subscription] = None
+
+    async def _forward(self, stream: plain.Subscription, subscription: Subscription) -> None:
+        while True:
+            try:
+                message = await anext(stream)
+                if (publisher := MemberId(message.publisher)) != self._publisher:
+                    subscription.deliver(message.topic, encode_value(message.value), publisher)
+            except (ClosedError, StopAsyncIteration):
+                return
+            except CacheError:  # One message is unreadable, or the store is busy.
+                await asyncio.sleep(RETRY_INTERVAL)
+
+    def remove(self, subscription: Subscription) -> None:
+        """Stop delivering to `subscription`. Idempotent."""
+        if subscription not in self._streams:
+            return
+        stream, task = self._streams.pop(subscription)
+        task.cancel()
+        run_at_once(stream.__aexit__())
+        is_pattern, name = subscription.name
+        if is_pattern:
+            del self._of_patterns[subscription]
+        else:
+            del self._of_topic[name][subscription]
+            if not self._of_topic[name]:
+                del self._of_topic[name]
+
+    async def publish(self, topic: str, value: bytes) -> int:
+        """Send an encoded value to the topic's subscribers in all processes; return their number."""
+        self._backend.check_size(len(value))
+        at = self._backend.locate(TOPICS, TOPIC + encode(topic))
+        count = await self._backend.run(Publish(at, topic, encode((topic, self._publisher, value))))
+        matching = (one for one, pattern in self._of_patterns.items() if pattern.fullmatch(topic))
+        for subscription in [*self._of_topic.get(topic, ()), *matching]:
+            subscription.deliver(topic, value, self._publisher)
+        return count
+
+    def steps(self, subscriber_count: int, size_bytes: int) -> int:
+        """Estimate the work of one message. The store looks at each subscriber and each pattern."""
+        return 1 + subscriber_count * (1 + size_bytes // STEP_BYTES) + len(self._of_patterns)
+
+    def counts(self) -> TopicCounts:
+        """Return the host's subscriber counts."""
+        return drive(self._backend.run(CountListeners(self._backend.locate(TOPICS, b""))))
+
+    async def close(self) -> None:
+        """End all subscriptions."""
+        for subscription in list(self._streams):
+            self.remove(subscription)
+        await self._scope.close()
