@@ -9,6 +9,8 @@ vars:
     sh: if [ -x "{{.ROOT_DIR}}/.venv/bin/python" ]; then echo "{{.ROOT_DIR}}/.venv/bin/python"; else command -v python3 || echo python3; fi
   SEEDS: '{{.SEEDS | default "300"}}'
   JOBS: '{{.JOBS | default "2"}}'
+  # TEST_SHARE=6 runs one in six of the tests of members, and SLICE=0 to 5 says which; see tests/conftest.py.
+  SLICE: '{{.SLICE | default "0"}}'
 
 tasks:
   default:
@@ -34,7 +36,7 @@ tasks:
       - "{{.PYTHON}} -m ruff format ."
 
   test:
-    desc: The quick suite - checks, all short tests, a few over real processes, a slice of the campaigns
+    desc: The quick suite - checks and short tests, with a slice of the tests of members and of the campaigns
     # The two run in parallel, so that no core is idle while mypy runs or a test waits for a socket.
     deps: [short-tests, checks-and-campaigns]
 
@@ -43,19 +45,19 @@ tasks:
     internal: true
     env: {CACHEGRID_PURE: "1"}
     # One worker more than cores, because the tests wait for sockets and processes a quarter of the time.
-    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others -n {{add .JOBS 1}} --dist worksteal --durations 10"]
+    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others --share={{.TEST_SHARE | default 5}} --slice={{.SLICE}} -n {{add .JOBS 1}} --dist worksteal --durations 10"]
 
   checks-and-campaigns:
     internal: true
     env: {CACHEGRID_PURE: "1"}
     cmds:
       - task: check
-      - "{{.PYTHON}} -m tests.simulations.campaign --seeds 24 --first 1000"
+      - "{{.PYTHON}} -m tests.simulations.campaign --seeds 8 --first 1000"
       - task: small-worlds
-        vars: {SHARE: 3000, JOBS: 1}
+        vars: {SHARE: 6000, JOBS: 1}
 
   test-all:
-    desc: The full suite - checks, documentation, unit tests, campaigns, clusters (25 minutes); ONLY=slow leaves out the tests of the quick suite
+    desc: The full suite - checks, documentation, unit tests, campaigns, clusters (over half an hour); ONLY=slow leaves out the tests of the quick suite
     cmds:
       - task: check
       - task: docs
@@ -69,14 +71,16 @@ tasks:
   campaigns:
     internal: true
     cmds:
-      - nice -n 19 {{.TASK_EXE}} --taskfile {{.ROOT_DIR}}/Taskfile.yml sim sim-raft sim-work small-worlds SHARE=400 SEEDS={{.SEEDS}} JOBS={{.JOBS}}
+      - nice -n 19 {{.TASK_EXE}} --taskfile {{.ROOT_DIR}}/Taskfile.yml sim sim-raft small-worlds SHARE={{.WORLD_SHARE | default 400}} SEEDS={{.SEEDS}} JOBS={{.JOBS}}
+      - nice -n 19 {{.TASK_EXE}} --taskfile {{.ROOT_DIR}}/Taskfile.yml sim-work SEEDS={{.WORK_SEEDS | default .SEEDS}}
 
   suites:
     internal: true
     cmds:
       - task: test-unit
       - task: fuzz-core
-        vars: {EXAMPLES: 20, INPUTS: 3000}
+        vars: {EXAMPLES: '{{.EXAMPLES | default 20}}', INPUTS: '{{.INPUTS | default 3000}}'}
+      - task: test-host
       - task: test-cluster
       - task: test-structures
       - task: test-consensus
@@ -86,23 +90,27 @@ tasks:
       - task: test-deploy
       - task: test-others
       - task: mutants
-        vars: {SHARE: 6}
+        vars: {SHARE: '{{.MUTANT_SHARE | default 6}}'}
 
   test-unit:
     desc: Unit tests and the examples of the documentation; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/unit tests/contract tests/simulations tests/mutations tests/fuzz tests/docs -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/unit tests/contract tests/releases tests/simulations tests/mutations tests/fuzz tests/docs -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+
+  test-host:
+    desc: The store of one host under real processes and servers - kills, reloads, forks, bad input; arguments after -- go to pytest
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/host -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-cluster:
     desc: Whole clusters, simulated and over real processes - formation, replication, crashes, leaves, joins; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/cluster -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/cluster -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-structures:
     desc: Features built on distributed maps - locks, queries, topics, events, stores, clients; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/structures -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/structures -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-consensus:
     desc: Raft groups on whole nodes - creation, elections, splits, restarts; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/consensus -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-durable:
     desc: Tasks, workflows and entities over real processes; arguments after -- go to pytest
@@ -122,11 +130,11 @@ tasks:
 
   test-faults:
     desc: Short fault campaigns, a crash at every step, membership at scale; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/faults -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/faults -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-servers:
     desc: Tests against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-deploy:
     desc: A reload, three hosts and examples/deploy as local processes, from a wheel in a fresh environment; arguments after -- go to pytest
@@ -158,7 +166,7 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.simulations.campaign --load raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
 
   small-worlds:
-    desc: Every small schedule of two operations and a fault, about four processor hours (SHARE=400 - every 400th only, as in CI); arguments after --
+    desc: Every small schedule of two operations and a fault, about four processor hours (SHARE=400 - every 400th only); arguments after --
     cmds: ['{{.PYTHON}} -m tests.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   walk:
@@ -166,11 +174,11 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.walk {{.CLI_ARGS}}"]
 
   reloads:
-    desc: Random reloads of real workers on one to three hosts (ten minutes); arguments after --
+    desc: Random reloads of real workers that are members of a cluster (ten minutes); arguments after --
     cmds: ["{{.PYTHON}} -m tests.simulations.reloads {{.CLI_ARGS}}"]
 
   mutants:
-    desc: Remove one safeguard at a time and check that a test fails (SHARE=6 - every sixth only, as in CI)
+    desc: Remove one safeguard at a time and check that a test fails (SHARE=6 - every sixth only)
     cmds: ['{{.PYTHON}} -m tests.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   chaos:

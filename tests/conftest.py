@@ -8,8 +8,10 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import re
 import shutil
 import signal
+import zlib
 from pathlib import Path
 
 import pytest
@@ -21,6 +23,14 @@ from tests.twins import side  # noqa: F401  # a fixture for all tests
 
 INTEGRATION = Path(__file__).parent / "integration"
 OTHERS = Path(__file__).parent / "others"
+
+SLICED = re.compile(
+    r"tests/unit/cluster/(?!consistent|monitoring|resp)"  # One host uses these three, too.
+    r"|tests/(simulations|integration/(consensus|faults|structures))/"
+    r"|tests/integration/cluster/(?!test_(formation|replication|crash|leave|join)\.py)"
+    r"|tests/integration/servers/test_(gevent|uwsgi|workers)\.py"
+)
+"""The tests that `--share` thins out: those of members, apart from the basic life of a cluster."""
 
 # No deadline: machines that share their cores with others would fail at random. In CI the examples
 # are the same each time; a failing one prints the decorator that replays it.
@@ -39,6 +49,12 @@ def _logging_is_enabled() -> None:
     logging.disable(logging.NOTSET)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the options that choose a slice."""
+    parser.addoption("--share", type=int, default=1, help="run one in N of the tests of members")
+    parser.addoption("--slice", type=int, default=0, help="which of the N slices to run")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker that no test states itself."""
     config.addinivalue_line(
@@ -47,8 +63,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark tests by their folder and their imports, and skip Redis tests if redis-server is missing."""
+    _keep_slice(config, items)
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
     redis_is_missing = shutil.which("redis-server") is None
     documented = set(filter(is_documented, {item.path for item in items}))
@@ -63,6 +80,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
         if redis_is_missing and item.get_closest_marker("redis") is not None:
             item.add_marker(no_redis)
+
+
+def _keep_slice(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests of the other slices. Only its name decides to which slice a test belongs."""
+    share, chosen = config.getoption("share"), config.getoption("slice")
+    others = {
+        item
+        for item in items
+        if SLICED.match(item.nodeid) and (zlib.crc32(item.nodeid.encode()) - chosen) % share
+    }
+    config.hook.pytest_deselected(items=list(others))
+    items[:] = [item for item in items if item not in others]
 
 
 def pytest_collection_finish() -> None:
