@@ -28,7 +28,7 @@ FEATURE_MUTATIONS: Final = (
     ),
     Mutation(
         "let a position point after messages that were not read",
-        "ReliableSubscription.position",
+        "cluster:ReliableSubscription.position",
         returns("format_position(self._cursor or {})"),
         TOPIC_LOAD,
     ),

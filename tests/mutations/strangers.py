@@ -36,7 +36,7 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "strangers: commands of a refused transaction are executed",
-        "_queue",
+        "dispatch:_queue",
         skip("transaction Transaction"),
         f"{RESP_TESTS}::test_commands_of_a_refused_transaction_are_not_executed",
     ),

@@ -28,16 +28,27 @@ USE_THE_CLUSTER: Final = tuple(
     f"cache.{name}"
     for name in (
         "adapters",
+        "backends.host",  # It takes a `ClusterConfig`, and offers a `.node`.
         "cli",
         "cluster",
         "demo",
         "durable",
         "opening",
+        "ports",  # They run the cluster's Redis and HTTP servers on the store.
         "sync",
         "testing",
     )
 )
 """The only modules that may import from `cache.cluster`."""
+
+LAYERS: Final = ("cache.store", "cache.features", "cache.backends")
+"""Each of these folders imports none that follows it."""
+
+UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
+    ("cache.backends.host", "cache.cluster.host_node"): "`.node` loads its module on first use",
+    ("cache.backends.host", "cache.ports.roles"): "only a URL with a port loads the ports",
+}
+"""Imports that may close a circle, each with its reason."""
 
 PURE: Final = (
     "cache.adapters.batches",
@@ -54,6 +65,11 @@ PURE: Final = (
     "cache.durable.postgres.statements",
     "cache.durable.records",
     "cache.durations",
+    "cache.features.entries.numbers",
+    "cache.features.entries.operations",
+    "cache.features.loads.operations",
+    "cache.features.queries.conditions",
+    "cache.features.stores.operations",
     "cache.globs",
     "cache.integrations.http_rules",
     "cache.sliding_window",
@@ -160,6 +176,10 @@ PURE: Final = (
     "cache.local.eviction",
     "cache.local.store",
     "cache.storage.records",
+    "cache.store.operation",
+    "cache.store.policies",
+    "cache.store.records",
+    "cache.store.settings",
     "cache.testing.proxy.shaping",
     "cache.testing.proxy.toxics",
     "cache.testing.timeline",
@@ -174,6 +194,9 @@ IMPURE_IMPORTS: Final = frozenset(
 TASK_MAKERS: Final[Mapping[str, str]] = {
     "cache.cluster.scope": "every other task is made by Scope.spawn",
     "cache.background": "a call belongs to its waiting thread; the end of the loop ends them all",
+    "cache.features.drivers": "`Tasks` owns the tasks of a backend, which has no single loop",
+    "cache.ports.roles": "the roles' thread waits for its tasks, and any thread may cancel them",
+    "cache.cluster.consistent.host_log": "one task closes the scope, because no member does",
     "cache.flights": "a load outlives the caller that started it; close() ends them all",
     "cache.decorator.tasks": "a reload outlives the caller that got the stale value; close() ends all",
     "cache.testing.sim.world": "tasks of simulated processes are ended by the world",
@@ -182,6 +205,7 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
 
 RECEIVE_THEIR_MAKER: Final[Mapping[str, str]] = {
     "cache.interface": "a namespace is a view of its cache",
+    "cache.backends.host": "the node and the roles are views of their host",
     "cache.sync": "a mapping is a view of its cache",
     "cache.cluster.discovery": "a presence receives the frozen settings that make it",
     "cache.testing": "simulated tasks, processes and proxied connections know their container",
@@ -306,12 +330,21 @@ def the_top_level_works_without_a_cluster(source: Source) -> Iterator[str]:
                 yield source.at(node, f"imports {module}; move what is needed out of cache.cluster")
 
 
+def layers_import_downwards(source: Source) -> Iterator[str]:
+    for index, layer in enumerate(LAYERS):
+        if _is_in(source.name, layer):
+            for node, module, _ in _imports(source):
+                if any(_is_in(module, above) for above in LAYERS[index + 1 :]):
+                    yield source.at(node, f"imports {module}; move what is needed into {layer}")
+
+
 def check_import_circles(sources: Mapping[str, Source]) -> None:
     """Raise `CycleError` with a circle. Imports in functions and under `TYPE_CHECKING` count."""
     graph = {
         source.name: [
             f"{module}.{name}" if f"{module}.{name}" in sources else module
             for _, module, name in _imports(source)
+            if (source.name, module) not in UPWARD_IMPORTS
         ]
         for source in sources.values()
     }
@@ -455,6 +488,7 @@ LIBRARY_RULES: Final[tuple[Rule, ...]] = (
     constructors_do_not_receive_their_maker,
     docstrings_name_their_subject,
     the_top_level_works_without_a_cluster,
+    layers_import_downwards,
     pure_modules_do_no_io,
     tasks_are_owned,
     functions_are_short,
@@ -507,6 +541,7 @@ PLANTED: Final[tuple[tuple[Rule, str, str], ...]] = (
     (constructors_do_not_receive_their_maker, "cache.cluster.node", "Sender(service=self)"),
     (docstrings_name_their_subject, "cache.errors", "x = 1\n'What is told.'"),
     (the_top_level_works_without_a_cluster, "cache.errors", "from cache.cluster import ids"),
+    (layers_import_downwards, "cache.store.rows", "from cache.features.maps import SharedMap"),
     (pure_modules_do_no_io, "cache.cluster.hlc", "import time"),
     (pure_modules_do_no_io, "cache.cluster.hlc", "from random import random"),
     (pure_modules_do_no_io, "cache.cluster.wire.frames", "async def f(): pass"),
@@ -555,7 +590,7 @@ def test_public_classes_of_the_cluster_have_unique_names() -> None:
 
 def test_the_node_constructs_no_service() -> None:
     """`services.py` does that. The node makes only its own state, its claims to ports, and handles."""
-    own = "AsyncExitStack Finder GuardedLogger JoinRules LoopGuard Metrics Node NodeContext Scope"
+    own = "AsyncExitStack Finder GuardedLogger Host JoinRules LoopGuard Metrics Node NodeContext Scope"
     ports, handles = "SharedPort Standbys Takeover", "ReliableTopic Topic TopicPattern"
     made = {
         node.func.id
@@ -568,7 +603,8 @@ def test_the_node_constructs_no_service() -> None:
 
 
 def test_the_tables_name_modules_that_exist() -> None:
-    tables = (*PURE, *TASK_MAKERS, *RECEIVE_THEIR_MAKER, *USE_THE_CLUSTER)
+    tables = (*PURE, *TASK_MAKERS, *RECEIVE_THEIR_MAKER, *USE_THE_CLUSTER, *LAYERS)
+    tables += tuple(name for pair in UPWARD_IMPORTS for name in pair)
 
     assert [] == [name for name in tables if name not in LIBRARY]
 
