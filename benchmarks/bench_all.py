@@ -41,7 +41,6 @@ SUITE: Final = (
     "bench_decorator",
     "bench_sync",
     "bench_cluster",
-    "bench_siblings",
 )
 DRAWING: Final = ("bench_curves", "bench_local")
 """The scripts that accept `--plots`."""

@@ -33,7 +33,6 @@ from benchmarks.speed import (
     loops,
     memory,
     mixed,
-    shared,
     startup,
     stream,
 )
@@ -65,7 +64,6 @@ PARTS: Final[dict[str, Callable[[Report], Awaitable[None] | None]]] = {
     "plain": plain,
     "loops": loops.measure,
     "mixed": mixed.measure,
-    "shared": shared.measure,
     "fairness": fairness.measure,
     "stream": stream.measure,
     "elastic": elastic.measure,

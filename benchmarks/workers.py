@@ -18,7 +18,7 @@ from typing import Any, Final
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.support import measure, optional, pin, run
-from cache.cluster import ClusterConfig, Node, Siblings
+from cache.cluster import ClusterConfig, Node
 from cache.cluster.maps.caller import DistributedMap
 
 ROOT: Final = Path(__file__).resolve().parent.parent
@@ -287,8 +287,6 @@ class Source(asyncio.Protocol):
 
 async def _member(stack: AsyncExitStack, settings: dict[str, Any]) -> tuple[Orders, Any]:
     # Any: fields of ClusterConfig, JSON values
-    if folder := settings.pop("siblings", None):
-        settings["discovery"] = Siblings("bench", folder)
     config = ClusterConfig.local(bind="127.0.0.1:0", leave_timeout=1.0, **settings)
     node = await stack.enter_async_context(Node(config))
     return Member(node).orders(), {"id": node.id, "address": node.address}

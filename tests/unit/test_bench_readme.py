@@ -9,7 +9,6 @@ import pytest
 
 from benchmarks.bars import Bar, Figure
 from benchmarks.bench_all import DRAWING, SUITE
-from benchmarks.bench_siblings import config_of
 from benchmarks.readme import version_in, with_tables
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -88,7 +87,3 @@ def test_script_of_the_suite_takes_a_file_for_its_figures(name: str) -> None:
 
     assert "contest_parser(" in source or '"--json"' in source
     assert (name in DRAWING) == ('"--plots"' in source)
-
-
-def test_the_comparison_of_sockets_reads_no_shared_memory() -> None:
-    assert 1 == config_of("siblings:/run/bench").limits.shared_bytes_max
