@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from weakref import WeakKeyDictionary
 
-from cache.backends.host import Host
 from cache.cluster.config import ClusterConfig
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
@@ -27,6 +26,7 @@ from cache.store.settings import AT, ReadSettings
 from cache.threads import running_loop
 
 if TYPE_CHECKING:
+    from cache.backends.host import Host
     from cache.cluster.admission.requests import JoinRequest
     from cache.cluster.cluster_events import ClusterEvents
     from cache.cluster.consistent.consistent import Consistent

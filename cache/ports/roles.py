@@ -1,6 +1,7 @@
 """`Roles`: the ports of a host, each served by whichever of its processes holds that port's file lock.
 
 The system frees the lock and the port when their process ends, so nobody needs to detect a death.
+The holder also keeps a named pipe open. Its end wakes the others, which therefore need not poll.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 from urllib.parse import quote
 
+from cache.asyncio_cleanup import time_limit
 from cache.background import _runner
+from cache.cluster.scope import Scope
 from cache.errors import CacheError
 from cache.features.drivers import drive, sleep
 from cache.file_locks import lock_file, unlock_file
@@ -33,7 +36,10 @@ MODULES: Final = {"resp": "cache.ports.redis", "http": "cache.ports.http"}
 """The module with each role's `open_port`. Only the process that gets the role imports it."""
 
 INTERVAL: Final = 0.1
-"""Seconds between two attempts at a lock. Each costs three system calls."""
+"""Seconds between two attempts at a lock whose holder has no pipe open."""
+
+PIPE_TIMEOUT: Final = 5.0
+"""Seconds after which a waiter stops trusting a pipe, because the folder may have been replaced."""
 
 RETRY_INTERVAL: Final = 0.5
 """Seconds between two attempts at a port that another program has."""
@@ -146,7 +152,8 @@ class _Player:
             self.has_ended = True
 
     async def _play(self) -> None:
-        self._tasks = [asyncio.create_task(one.play(), name="cache.role") for one in self.roles]
+        scope = Scope("cache.ports")
+        self._tasks = [scope.spawn(role.play(), name=role.name) for role in self.roles]
         if self._is_stopping:
             self.stop()
         await asyncio.wait(self._tasks)
@@ -175,7 +182,10 @@ class _Role:
         """Why the latest attempt has failed."""
         self._host = host
         self._bind = bind
-        self._lock = -1
+        place = host.backend.store.place
+        assert place is not None, "a host's store has files"
+        self._path = place.meeting / f"{name}-{quote(bind, safe='')}"
+        self._lock = self._pipe = -1
         self._logged = ""
 
     async def play(self) -> None:
@@ -183,7 +193,8 @@ class _Role:
         try:
             while (port := await self._attempt()) is None:
                 self.has_tried = True
-                await asyncio.sleep(RETRY_INTERVAL if self._logged else INTERVAL)
+                if self.error is not None or not await self._wait_for_holder():
+                    await asyncio.sleep(RETRY_INTERVAL if self._logged else INTERVAL)
             try:
                 if self.has_tried:
                     logger.info("takeover.done name=%s_port", self.name)
@@ -193,6 +204,7 @@ class _Role:
                 self.address = None
                 await port.close()
         finally:
+            self.has_tried = True
             if self._lock >= 0:
                 unlock_file(self._lock)  # A child that C code has forked shares the lock.
             self.close_lock()
@@ -214,19 +226,40 @@ class _Role:
         return port
 
     async def _take_lock(self) -> bool:
-        backend = self._host.backend
-        assert backend.store.place is not None
-        folder = backend.store.place.meeting
-        if not self.has_tried or self._logged or not folder.is_dir():
-            await backend.run(ReadSettings(AT))  # The store makes the folder, or refuses it.
-        path = folder / f"{self.name}-{quote(self._bind, safe='')}.lock"
-        self._lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        await self._host.backend.run(ReadSettings(AT))  # The store makes the folder, or refuses it.
+        self._lock = os.open(f"{self._path}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         if not lock_file(self._lock):
             self.close_lock()
-        return self._lock >= 0
+            return False
+        with suppress(OSError):  # It exists, or this file system has no pipes.
+            os.mkfifo(f"{self._path}.pipe", 0o600)
+        with suppress(OSError):
+            self._pipe = os.open(f"{self._path}.pipe", os.O_RDWR | os.O_NOFOLLOW)
+        return True
+
+    async def _wait_for_holder(self) -> bool:
+        """Wait until the holder closes its pipe. Return False at once if nobody has that open."""
+        try:
+            pipe = os.open(f"{self._path}.pipe", os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+        except OSError:
+            return False
+        loop, has_ended = asyncio.get_running_loop(), asyncio.Event()
+        try:
+            with suppress(BlockingIOError):
+                os.read(pipe, 1)
+                return False
+            loop.add_reader(pipe, has_ended.set)
+            with suppress(TimeoutError):
+                async with time_limit(PIPE_TIMEOUT):
+                    await has_ended.wait()
+            return True
+        finally:
+            loop.remove_reader(pipe)
+            os.close(pipe)
 
     def close_lock(self) -> None:
-        """Close the lock's file. In a forked child, the parent keeps the lock."""
-        descriptor, self._lock = self._lock, -1
-        if descriptor >= 0:
-            os.close(descriptor)
+        """Close the lock's file and the pipe. In a forked child, the parent keeps both."""
+        descriptors, self._lock, self._pipe = (self._lock, self._pipe), -1, -1
+        for descriptor in descriptors:
+            if descriptor >= 0:
+                os.close(descriptor)

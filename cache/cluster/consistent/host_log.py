@@ -70,7 +70,7 @@ class HostLog:
             give_up=self._give_up,
         )
         self._loop = asyncio.get_running_loop()
-        self._keeper = self._loop.create_task(self._keep(), name="cache.consistent")
+        self._keeper = Scope("consistent").spawn(self._keep(), name="keep")
         self._keeper.add_done_callback(lambda _: self.stop())  # It may be cancelled before it runs.
         watch(self, lambda log: log._guard.forked())
 

@@ -4,7 +4,6 @@ import asyncio
 import socket
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 from itertools import product
 
@@ -14,6 +13,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import cache
+from tests.integration.host.workers import until
 from tests.integration.resp_client import RawClient, redis_server
 from tests.integration.resp_script import sections
 from tests.integration.servers.test_resp_parity import TRANSACTIONS, differences, replies
@@ -44,14 +44,6 @@ def worker(url, *arguments):
 
 def connect(port):
     return redis.Redis("127.0.0.1", port, retry=Retry(NoBackoff(), 0), socket_timeout=10)
-
-
-def until(condition):
-    deadline = time.monotonic() + 10
-    while not (result := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-    return result
 
 
 def serves(port):
@@ -211,7 +203,7 @@ def test_a_forked_child_keeps_neither_the_port_nor_its_lock(served, port):
 
             parent.kill()
 
-            assert f"127.0.0.1:{port}" == until(lambda: shop.cache.node.resp_address)
+            until(lambda: f"127.0.0.1:{port}" == shop.cache.node.resp_address)
 
 
 async def test_closing_hands_the_port_over(served):
