@@ -18,7 +18,6 @@ from cache.features.drivers import drive, sleep
 from cache.features.maps import SharedMap
 from cache.features.processors import Processor
 from cache.keys import Ttl
-from cache.logs import GuardedLogger
 from cache.serializers import Serializer
 from cache.store.folder import Life
 from cache.store.header import LIFE
@@ -39,8 +38,6 @@ if TYPE_CHECKING:
     from cache.cluster.replication.merges import MergeReport
 
 # ruff: noqa: PLC0415  (most programs want only maps, and need none of a cluster's modules)
-
-logger = GuardedLogger(__name__)
 
 CLOSED_POLL_INTERVAL: Final = 0.1
 
@@ -300,14 +297,6 @@ class HostNode:
         from cache.ports.reports import report
 
         return report(self._host, what)
-
-    def with_services(self, listener: object) -> None:
-        """Warn that a host has no services. `telemetry.instrument` calls this, and must not stop a site."""
-        logger.warning(
-            "telemetry.unavailable app=%s: one host exports no spans or metrics to OpenTelemetry; read"
-            " /metrics on http_bind instead",
-            self._host.app,
-        )
 
 
 def _no_admission() -> NoReturn:

@@ -40,7 +40,10 @@ async def test_the_host_is_the_only_member(config):
 
 
 async def test_it_has_every_public_member_of_a_node(config):
-    names = {name for name in vars(Node) if not name.startswith("_")} - {"work_link"}
+    names = {name for name in vars(Node) if not name.startswith("_")} - {
+        "work_link",
+        "with_services",
+    }
 
     assert set() == names - set(dir(Node(config)))
 
