@@ -29,6 +29,7 @@ from cache.errors import (
     RemoteProtocolError,
     ResultLostError,
     SignatureError,
+    StoreError,
     UnavailableError,
     UnknownProcessorError,
     WrongLoopError,
@@ -38,20 +39,33 @@ from cache.errors import (
 if TYPE_CHECKING:
     from cache.cluster.opened import ClusterCache
     from cache.decorator import Cached, CacheInfo, cached
+    from cache.features.events import EntryEvent, EntryEvents, EventsMissed
+    from cache.features.locks import Lock, LockToken
+    from cache.features.pipelines import Pending, Pipeline
+    from cache.features.processors import MutableEntry
+    from cache.features.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
+    from cache.features.stores.config import MapStore, StoreConfig
+    from cache.features.topics.plain import Topic, TopicCounts, TopicMessage
+    from cache.features.topics.reliable import BEGINNING, ReliableMessage, ReliableTopic
     from cache.flights import Loaded
     from cache.interface import Cache, CacheEntry, CacheStats
     from cache.local import LocalCache, NullCache
     from cache.native.choice import accelerated
     from cache.opening import open_cache as open  # noqa: A004  # `cache.open`, as `gzip.open`
     from cache.serializers import SignedPickle
+    from cache.store.policies import MapPolicy
     from cache.sync import SyncCache, SyncLock
     from cache.value_types import ValueType
 
 __version__ = "0.1.0"
 
 __all__ = [
+    "BEGINNING",
     "DEFAULT",
+    "AtLeast",
+    "AtMost",
     "BatchError",
+    "Between",
     "Cache",
     "CacheEntry",
     "CacheError",
@@ -63,28 +77,47 @@ __all__ = [
     "CodecError",
     "ConfigError",
     "ConnectionLostError",
+    "EntryEvent",
+    "EntryEvents",
+    "EventsMissed",
     "ForkedProcessError",
     "IndeterminateError",
     "JoinRefusedError",
+    "LessThan",
     "Loaded",
     "LoaderError",
     "LocalCache",
+    "Lock",
     "LockLostError",
     "LockTimeoutError",
+    "LockToken",
+    "MapPolicy",
+    "MapStore",
+    "MoreThan",
+    "MutableEntry",
     "NoQuorumError",
     "NotLeaderError",
     "NotOwnerError",
     "NullCache",
     "OperationTimeoutError",
     "OverloadedError",
+    "Pending",
+    "Pipeline",
     "ProcessorError",
     "RejectedError",
+    "ReliableMessage",
+    "ReliableTopic",
     "RemoteProtocolError",
     "ResultLostError",
     "SignatureError",
     "SignedPickle",
+    "StoreConfig",
+    "StoreError",
     "SyncCache",
     "SyncLock",
+    "Topic",
+    "TopicCounts",
+    "TopicMessage",
     "UnavailableError",
     "UnknownProcessorError",
     "ValueType",
@@ -97,32 +130,37 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    homes = {
-        "Cache": ("cache.interface", "Cache"),
-        "CacheEntry": ("cache.entries", "CacheEntry"),
-        "CacheInfo": ("cache.decorator", "CacheInfo"),
-        "CacheStats": ("cache.entries", "CacheStats"),
-        "ClusterCache": ("cache.cluster.opened", "ClusterCache"),
-        "Loaded": ("cache.flights", "Loaded"),
-        "SignedPickle": ("cache.serializers", "SignedPickle"),
-        "ValueType": ("cache.value_types", "ValueType"),
-        "Cached": ("cache.decorator", "Cached"),
-        "LocalCache": ("cache.local", "LocalCache"),
-        "NullCache": ("cache.local", "NullCache"),
-        "SyncCache": ("cache.sync", "SyncCache"),
-        "SyncLock": ("cache.sync", "SyncLock"),
-        "accelerated": ("cache.native.choice", "accelerated"),
-        "cached": ("cache.decorator", "cached"),
-        "open": ("cache.opening", "open_cache"),
+    names_by_module = {
+        "cluster.opened": "ClusterCache",
+        "decorator": "CacheInfo Cached cached",
+        "entries": "CacheEntry CacheStats",
+        "features.events": "EntryEvent EntryEvents EventsMissed",
+        "features.locks": "Lock LockToken",
+        "features.pipelines": "Pending Pipeline",
+        "features.processors": "MutableEntry",
+        "features.queries.conditions": "AtLeast AtMost Between LessThan MoreThan",
+        "features.stores.config": "MapStore StoreConfig",
+        "features.topics.plain": "Topic TopicCounts TopicMessage",
+        "features.topics.reliable": "BEGINNING ReliableMessage ReliableTopic",
+        "flights": "Loaded",
+        "interface": "Cache",
+        "local": "LocalCache NullCache",
+        "native.choice": "accelerated",
+        "opening": "open",
+        "serializers": "SignedPickle",
+        "store.policies": "MapPolicy",
+        "sync": "SyncCache SyncLock",
+        "value_types": "ValueType",
     }
-    if name not in homes:
-        raise AttributeError(f"module 'cache' has no attribute {name!r}")
-    from importlib import import_module  # noqa: PLC0415  # Keeps `import cache` fast.
+    for module, names in names_by_module.items():
+        if name in names.split():
+            from importlib import import_module  # noqa: PLC0415  # Keeps `import cache` fast.
 
-    module, own_name = homes[name]
-    found: object = getattr(import_module(module), own_name)
-    globals()[name] = found
-    return found
+            own_name = "open_cache" if name == "open" else name
+            found: object = getattr(import_module(f"cache.{module}"), own_name)
+            globals()[name] = found
+            return found
+    raise AttributeError(f"module 'cache' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -36,7 +36,8 @@ from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
-from cache.local import LocalCache, NullCache
+from cache.local import LocalCache
+from cache.local.base import InProcessCache
 from cache.logs import GuardedLogger
 from cache.threads import running_loop
 from cache.waits import CURRENT, Waits
@@ -79,8 +80,8 @@ class Engine(Protocol):
         """Call an async method that may wait for others, as that of a lock or a subscription does."""
         ...
 
-    def reader(self, cache: Cache[Any]) -> Reader:  # Any: values of every type
-        """Return a blocking `get` for `cache`, which is the engine's cache or a view of it."""
+    def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:  # Any: of every type
+        """Return a blocking `get` for the engine's cache or a view of it. Without `loads`, it is `_peek`."""
         ...
 
     def load(
@@ -100,7 +101,7 @@ class Engine(Protocol):
         """Return the statistics of the cache."""
         ...
 
-    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+    def close_scan(self, keys: AsyncIterator[object]) -> None:
         """Close an unfinished scan."""
         ...
 
@@ -117,7 +118,7 @@ def engine_for(
 ) -> Engine:
     """Return an engine for a cache or view that runs on `loop`. None selects the background loop."""
     root = cache._root()
-    if isinstance(root, (LocalCache, NullCache)):
+    if isinstance(root, InProcessCache):
         return LocalEngine(root)
     if root._runs_in_any_thread:
         return DirectEngine(root)
@@ -175,7 +176,7 @@ class DirectEngine:
         """Return the statistics of the cache."""
         return cache.stats()
 
-    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+    def close_scan(self, keys: AsyncIterator[object]) -> None:
         """Do nothing, because a scan holds no resources."""
 
     def close(self) -> None:
@@ -194,7 +195,7 @@ class LocalEngine:
 
     wait = staticmethod(_drive)
 
-    def __init__(self, root: LocalCache[Any] | NullCache[Any]) -> None:
+    def __init__(self, root: InProcessCache[Any]) -> None:
         self.root = root
         self.lock = root.flights.lock
         self._flights = root.flights
@@ -211,7 +212,7 @@ class LocalEngine:
             finally:
                 asyncio._set_running_loop(loop)
 
-    def reader(self, cache: Cache[Any]) -> Reader:
+    def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
         """Return a blocking `get`. A hit of a text key costs a lookup and a clock reading."""
 
         def get(key: Key, default: object = None) -> Any:
@@ -235,12 +236,14 @@ class LocalEngine:
         """Return the value of `key`. If it is absent, one of the calling threads loads it."""
 
         def read() -> CacheEntry[Any] | None:
-            entry = self.run(cache.get_entry if is_counted(factory) else partial(_peek, cache), key)
+            entry = self.run(
+                cache._peek_entry if is_counted(factory) else partial(_peek, cache), key
+            )
             is_usable = entry is not None and (min_ttl <= 0 or entry.ttl >= min_ttl < math.inf)
             return entry if is_usable else None
 
         _, outer = cache._locate(key)
-        keep = partial(self._keep, cache, key, ttl=ttl, tags=tags)
+        keep = partial(self._keep, cache, key, ttl=ttl, tags=tags, min_ttl=min_ttl)
         run, is_refresh = partial(run_factory, factory), min_ttl == math.inf
         found = self._flights.run_blocking(outer, run, keep, tags, read, needs_new_load=is_refresh)
         return self._out(found.value) if isinstance(found, Loaded) else found.value
@@ -254,11 +257,13 @@ class LocalEngine:
         *,
         ttl: Ttl,
         tags: tuple[str, ...],
+        min_ttl: float,
     ) -> None:
         checked_tags = loaded._tags_with(tags)
         if loaded.store and not self._flights.is_closed and flight.may_keep(checked_tags):
             own = ttl if isinstance(loaded.ttl, Default) else loaded.ttl
-            self.run(cache.set, key, loaded.value, ttl=own, tags=checked_tags)
+            with self.root._returning_unstored(min_ttl):
+                self.run(cache.set, key, loaded.value, ttl=own, tags=checked_tags)
 
     def _out(self, value: Any) -> Any:
         if isinstance(self.root, LocalCache) and self.root.copies_values:
@@ -270,7 +275,7 @@ class LocalEngine:
         with self.lock:
             return cache.stats()
 
-    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+    def close_scan(self, keys: AsyncIterator[object]) -> None:
         """Do nothing, because a local scan holds no resources."""
 
     def close(self) -> None:
@@ -490,7 +495,7 @@ class LoopEngine:
 
         return self.run(stats)
 
-    def close_scan(self, keys: AsyncIterator[Key]) -> None:
+    def close_scan(self, keys: AsyncIterator[object]) -> None:
         """Close an unfinished scan in the background."""
         if inspect.isasyncgen(keys):
             submit(self._loop(), _end, keys)

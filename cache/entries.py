@@ -34,7 +34,7 @@ class CacheStats:
     deletes: int
     """Keys removed by delete, delete_many, pop and clear."""
     evictions: int
-    """Keys evicted, including values that were too large to store."""
+    """Keys evicted to stay within a limit."""
     expired: int
     """Keys removed because their time to live or idle time had passed."""
     entries: int
@@ -54,7 +54,7 @@ class CacheEntry(NamedTuple, Generic[V]):
     ttl: float
     """Seconds until the value expires; `math.inf` if it never does."""
     version: str | None = None
-    """Identifies the write that stored the value, for `set(…, if_version=…)`. Cluster maps only."""
+    """Identifies the write that stored the value, for `set(…, if_version=…)`. Redis has none."""
     age: float | None = None
     """Seconds since the write, by the clocks of the reader and the owner. Cluster maps only.
 

@@ -7,14 +7,28 @@ Keys are `str`, `bytes` or `int`. A stored None is a value. `ttl` is seconds, a 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, Unpack, overload
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from datetime import datetime
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    Never,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
-from cache.durations import DEFAULT, Default, Wait, parse_ttl
+from cache.codec import encode_key
+from cache.durations import DEFAULT, Wait
 from cache.entries import CacheEntry, CacheStats, V
 from cache.errors import ConfigError
 from cache.flights import Factory
-from cache.keys import K, Key, Ttl, check_keys, check_plain_key, has_prefix
+from cache.globs import check_pattern, key_matcher
+from cache.keys import K, Key, Ttl, check_plain_key, has_prefix
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -28,9 +42,26 @@ if TYPE_CHECKING:
     from cache.features.topics.reliable import ReliableTopic
     from cache.sliding_window import Verdict
 
-__all__ = ["Cache", "CacheEntry", "CacheStats", "NamespacedCache", "V"]
+__all__ = ["Cache", "CacheEntry", "CacheStats", "V"]
 
 D = TypeVar("D")
+
+
+class Conditions(TypedDict, total=False):
+    """The options of `Cache.set` that depend on the key's entry or on the time."""
+
+    expire_at: float | datetime | None
+    keep_ttl: bool
+    if_absent: bool
+    if_present: bool
+    if_version: str | None
+
+
+class SetOptions(Conditions, total=False):
+    """All options of `Cache.set`."""
+
+    ttl: Ttl
+    tags: Iterable[str]
 
 
 class Cache(ABC, Generic[V]):
@@ -84,11 +115,38 @@ class Cache(ABC, Generic[V]):
 
     @abstractmethod
     async def set(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
+        self,
+        key: Key,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        expire_at: float | datetime | None = None,
+        keep_ttl: bool = False,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: str | None = None,
     ) -> bool:
-        """Store `value` and return True. Replaces the previous value, time to live and tags.
+        """Store `value`, replacing the previous value, time to live and tags.
 
-        Caches whose `set` accepts conditions return whether the conditions held.
+        Args:
+            key: the key to write.
+            value: the value to store.
+            ttl: the time to live.
+            tags: labels for `invalidate_tags`.
+            expire_at: the expiry time, instead of `ttl`: a Unix timestamp or a `datetime` with a time zone.
+                A time in the past removes the key.
+            keep_ttl: keep the key's current time to live.
+            if_absent: store only if the key is absent.
+            if_present: store only if the key is present.
+            if_version: store only if the entry still has this `version`, from `get_entry`.
+
+        Returns:
+            Whether the condition held; always True without one.
+
+        Raises:
+            CodecError: the value cannot be stored, or is too large. Nothing has changed.
+            ConfigError: two options contradict each other.
         """
 
     @abstractmethod
@@ -123,23 +181,40 @@ class Cache(ABC, Generic[V]):
     async def persist(self, key: Key) -> bool:
         """Remove the time to live of `key`; return whether it is present."""
 
-    @abstractmethod
+    @overload
     async def incr(
         self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
-    ) -> int:
-        """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
+    ) -> int: ...
+    @overload
+    async def incr(
+        self, key: Key, delta: float, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float: ...
+    @abstractmethod
+    async def incr(
+        self, key: Key, delta: float = 1, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float:
+        """Add `delta` to a number and return the sum. An absent key starts at `initial`.
 
-        `ttl` applies only if this call creates the key.
+        An `int` delta requires an integer and returns an `int`. A `float` delta accepts any number and
+        returns a `float`. `ttl` applies only if this call creates the key.
 
         Raises:
             KeyError: the key is absent and `initial` is None. Nothing was stored.
-            WrongTypeError: the value or `delta` is not an integer, or the sum does not fit in 64 bits.
+            WrongTypeError: the key holds another type, or the sum does not fit in 64 bits.
         """
 
+    @overload
     async def decr(
         self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
-    ) -> int:
-        """Subtract `delta` from an integer and return the result. See `incr`."""
+    ) -> int: ...
+    @overload
+    async def decr(
+        self, key: Key, delta: float, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float: ...
+    async def decr(
+        self, key: Key, delta: float = 1, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float:
+        """Subtract `delta` from a number and return the result. See `incr`."""
         return await self.incr(key, -delta, initial=initial, ttl=ttl)
 
     @abstractmethod
@@ -194,10 +269,15 @@ class Cache(ABC, Generic[V]):
     # -- the whole cache ---------------------------------------------------------------------
 
     @abstractmethod
-    def scan(self, prefix: str = "") -> AsyncIterator[Key]:
+    def scan(self, prefix: str = "", *, match: str | None = None) -> AsyncIterator[Key]:
         """Yield each key that begins with `prefix` once, in no particular order.
 
         Keys that are added or removed during the scan may be missed. All others are yielded.
+
+        Args:
+            prefix: the start of `str` and `bytes` keys. Integer keys match only the empty prefix.
+            match: a pattern like those of Redis's `SCAN` (`*`, `?`, `[a-c]`, `[^a]`, backslash to escape).
+                Integer keys are matched by their digits.
         """
 
     @abstractmethod
@@ -205,8 +285,12 @@ class Cache(ABC, Generic[V]):
         """Return the number of keys."""
 
     @abstractmethod
-    async def clear(self) -> int:
-        """Remove every key that is present now; return how many."""
+    async def clear(self, *, delete_rows: bool = False) -> int:
+        """Remove every key that is present now; return how many. Locks stay.
+
+        Args:
+            delete_rows: also delete these keys' rows from the map's database. By default the rows stay.
+        """
 
     @abstractmethod
     async def invalidate_tags(self, *tags: str) -> int:
@@ -232,6 +316,9 @@ class Cache(ABC, Generic[V]):
         return ConfigError(
             f"{type(self._root()).__name__} has no {feature}; use local:// or cluster://"
         )
+
+    def _has_locks(self) -> bool:
+        return type(self._root()).lock is not Cache.lock
 
     async def compare_and_set(
         self,
@@ -482,6 +569,8 @@ class Cache(ABC, Generic[V]):
             prefix: not empty; `namespace("a").namespace("b")` is `namespace("a:b")`.
             ttl: the view's own default.
         """
+        from cache.namespaces import NamespacedCache  # noqa: PLC0415  # It imports this module.
+
         return NamespacedCache(self, prefix, ttl=ttl)
 
     def cached(self, *misplaced: Never, **options: Unpack[CachedOptions]) -> AsyncDecorator:
@@ -523,187 +612,21 @@ class ConnectedCache(Cache[V]):
         return self
 
 
-class NamespacedCache(Cache[V]):
-    """A view of another cache that prepends `prefix:` to every key.
+def key_filter(prefix: str, match: str | None) -> Callable[[Key], bool]:
+    """Return whether `scan(prefix, match=match)` yields a key. Raises `ConfigError` for a bad pattern."""
+    if match is None:
+        return lambda key: has_prefix(key, prefix)
+    matches = key_matcher(check_pattern(match))
+    return lambda key: has_prefix(key, prefix) and matches(encode_key(key))
 
-    `scan`, `size` and `clear` cover only keys with the prefix; `stats` covers the whole cache. Closing a view
-    does nothing.
 
-    The other cache sees text and bytes keys as "users:ann". An integer key becomes text: the prefix, NUL and
-    its digits. A text key of exactly that form is the same key.
-    """
-
-    def __init__(self, cache: Cache[V], prefix: str, *, ttl: Ttl = DEFAULT) -> None:
-        if not prefix:
-            raise ConfigError("prefix: a namespace needs a name; use the cache itself")
-        if not isinstance(ttl, Default):
-            ttl = parse_ttl(ttl)
-        self._cache = cache
-        self._prefix = prefix + ":"
-        self._prefix_bytes = self._prefix.encode()
-        self._ttl: float | Default | None = ttl
-
-    def __repr__(self) -> str:
-        return f"<namespace {self._prefix!r} of {self._cache!r}>"
-
-    def _outer(self, key: Key) -> Key:
-        key = check_plain_key(key)
-        if isinstance(key, str):
-            return self._prefix + key
-        if isinstance(key, bytes):
-            return self._prefix_bytes + key
-        return f"{self._prefix}\x00{key}"
-
-    def _locate(self, key: Key) -> tuple[Cache[V], Key]:
-        return self._cache._locate(self._outer(key))
-
-    def _inner(self, key: Key) -> Key:
-        if isinstance(key, bytes):
-            return key[len(self._prefix_bytes) :]
-        assert isinstance(key, str), "a number begins with no prefix"
-        name = key[len(self._prefix) :]
-        digits = name[1:].removeprefix("-")
-        is_number = name.startswith("\x00") and digits.isascii() and digits.isdigit()
-        return int(name[1:]) if is_number else name
-
-    async def _peek(self, key: Key, default: object) -> object:
-        return await self._cache._peek(self._outer(key), default)
-
-    async def _peek_again(self, key: Key, default: object) -> object:
-        return await self._cache._peek_again(self._outer(key), default)
-
-    async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
-        return await self._cache._peek_entry(self._outer(key))
-
-    async def _drop_cached(self, key: Key) -> None:
-        await self._cache._drop_cached(self._outer(key))
-
-    async def _invalidate_cached(self, key: Key) -> bool:
-        return await self._cache._invalidate_cached(self._outer(key))
-
-    def _or_own(self, ttl: Ttl) -> Ttl:
-        return self._ttl if isinstance(ttl, Default) else ttl
-
-    @overload
-    async def get(self, key: Key) -> V | None: ...
-    @overload
-    async def get(self, key: Key, default: D) -> V | D: ...
-    async def get(self, key: Key, default: object = None) -> object:
-        """Return the value of `key`, or `default`."""
-        return await self._cache.get(self._outer(key), default)
-
-    async def get_entry(self, key: Key) -> CacheEntry[V] | None:
-        """Return the value of `key` with the seconds it has left."""
-        return await self._cache.get_entry(self._outer(key))
-
-    async def exists(self, key: Key) -> bool:
-        """Return whether `key` is present."""
-        return await self._cache.exists(self._outer(key))
-
-    async def ttl(self, key: Key) -> float | None:
-        """Return the seconds `key` has left."""
-        return await self._cache.ttl(self._outer(key))
-
-    async def set(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value`."""
-        return await self._cache.set(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
-
-    async def add(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value` only if `key` is absent."""
-        return await self._cache.add(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
-
-    async def replace(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> bool:
-        """Store `value` only if `key` is present."""
-        return await self._cache.replace(self._outer(key), value, ttl=self._or_own(ttl), tags=tags)
-
-    async def delete(self, key: Key) -> bool:
-        """Remove `key`."""
-        return await self._cache.delete(self._outer(key))
-
-    @overload
-    async def pop(self, key: Key) -> V | None: ...
-    @overload
-    async def pop(self, key: Key, default: D) -> V | D: ...
-    async def pop(self, key: Key, default: object = None) -> object:
-        """Remove `key` and return its value, or `default`."""
-        return await self._cache.pop(self._outer(key), default)
-
-    async def touch(self, key: Key, ttl: Ttl = DEFAULT) -> bool:
-        """Give `key` a new time to live."""
-        return await self._cache.touch(self._outer(key), self._or_own(ttl))
-
-    async def persist(self, key: Key) -> bool:
-        """Remove the time to live of `key`."""
-        return await self._cache.persist(self._outer(key))
-
-    async def incr(
-        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
-    ) -> int:
-        """Add `delta` to an integer and return the sum."""
-        own = self._or_own(ttl)
-        return await self._cache.incr(self._outer(key), delta, initial=initial, ttl=own)
-
-    async def get_or_set(
-        self,
-        key: Key,
-        factory: Factory[V],
-        *,
-        ttl: Ttl = DEFAULT,
-        tags: Iterable[str] = (),
-        min_ttl: float = 0.0,
-    ) -> V:
-        """Return the value of `key`. If it is absent, call `factory` and store the result."""
-        outer, own = self._outer(key), self._or_own(ttl)
-        return await self._cache.get_or_set(outer, factory, ttl=own, tags=tags, min_ttl=min_ttl)
-
-    async def invalidate_tags(self, *tags: str) -> int:
-        """Remove every key of the whole cache that has one of `tags`."""
-        return await self._cache.invalidate_tags(*tags)
-
-    async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
-        """Return the values of those `keys` that are present."""
-        outer = {self._outer(key): key for key in check_keys(keys)}
-        found: dict[Any, V] = await self._cache.get_many(outer)  # Any: K does not fit K here
-        return {outer[key]: value for key, value in found.items()}
-
-    async def set_many(
-        self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
-    ) -> None:
-        """Store all `items`."""
-        outer = {self._outer(key): value for key, value in items.items()}
-        await self._cache.set_many(outer, ttl=self._or_own(ttl), tags=tags)
-
-    async def delete_many(self, keys: Iterable[K]) -> int:
-        """Remove `keys`; return how many were present."""
-        return await self._cache.delete_many([self._outer(key) for key in check_keys(keys)])
-
-    async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
-        """Yield the keys of this namespace that begin with `prefix`."""
-        async for key in self._cache.scan(self._prefix + prefix):
-            inner = self._inner(key)
-            if has_prefix(inner, prefix):  # A prefix that begins with NUL also finds integers.
-                yield inner
-
-    async def size(self) -> int:
-        """Return the number of keys of this namespace; takes a scan."""
-        return sum([1 async for _ in self.scan()])
-
-    async def clear(self) -> int:
-        """Remove every key of this namespace; visits all keys of the cache."""
-        return await self._clear_prefix("")
-
-    async def _clear_prefix(self, prefix: str) -> int:
-        return await self._cache._clear_prefix(self._prefix + prefix)
-
-    def stats(self) -> CacheStats:
-        """Return the counts of the whole cache."""
-        return self._cache.stats()
-
-    async def close(self) -> None:
-        """Do nothing, because a view does not own its cache."""
+async def at_most(limit: int | None, found: AsyncIterator[D]) -> AsyncIterator[D]:
+    """Yield the first results of a query. Raises `ConfigError` if `limit` is negative."""
+    if limit is not None and limit < 0:
+        raise ConfigError(f"limit={limit}: must be 0 or more")
+    count = 0
+    async for item in found:  # Even with a limit of 0, the query checks its conditions.
+        if limit != 0:
+            yield item
+        if limit is not None and (count := count + 1) >= limit:
+            return

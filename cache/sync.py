@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import (
     TYPE_CHECKING,
@@ -29,7 +30,7 @@ from cache.entries import ABSENT
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
 from cache.flights import Loaded
 from cache.forks import watch
-from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, V
+from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, SetOptions, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 from cache.opening import open_cache
 from cache.threads import running_loop
@@ -39,14 +40,26 @@ if TYPE_CHECKING:
     from cache.cluster.opened import ClusterCache
     from cache.decorator.cached import BlockingDecorator
     from cache.decorator.options import CachedOptions
+    from cache.features.blocking import (
+        SyncEvents,
+        SyncPipeline,
+        SyncReliableTopic,
+        SyncTopic,
+        SyncTopicPattern,
+    )
+    from cache.features.events import EventKind
     from cache.features.locks import Lock, LockToken
+    from cache.features.processors import Processor
+    from cache.features.topics.plain import TopicCounts
+
+# ruff: noqa: PLC0415  (a feature is imported on its first use)
 
 D = TypeVar("D")
 
 Blocking = Literal["raise", "allow"]
 
 SCAN_KEYS: Final = 256
-"""Keys taken from a scan at a time."""
+"""Results taken from a scan or a query at a time."""
 
 
 class SyncCache(Generic[V]):
@@ -132,11 +145,9 @@ class SyncCache(Generic[V]):
         if type(self).get is SyncCache.get:
             self.get = engine.reader(cache)  # type: ignore[method-assign]  # the hot path
             self._peek_again = lambda key, default: engine.run(cache._peek_again, key, default)
-            if isinstance(
-                engine, (LoopEngine, DirectEngine)
-            ):  # `@cached` prefers these, see `Cache._peek`.
-                self._peek = engine.reader(cache, loads=False)
-                self._peek_entry = lambda key: engine.run(cache._peek_entry, key)
+            # `@cached` prefers these, see `Cache._peek`.
+            self._peek = engine.reader(cache, loads=False)
+            self._peek_entry = lambda key: engine.run(cache._peek_entry, key)
 
     def __repr__(self) -> str:
         return f"<SyncCache of {self._cache!r}>"
@@ -191,9 +202,39 @@ class SyncCache(Generic[V]):
 
     # -- one key, write ----------------------------------------------------------------------
 
-    def set(self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()) -> bool:
-        """Store `value` and return True. Replaces the previous value, time to live and tags."""
-        return self._run(self._cache.set, key, value, ttl=ttl, tags=tags)
+    def set(self, key: Key, value: V, **options: Unpack[SetOptions]) -> bool:
+        """Store `value`, replacing the previous value, time to live and tags.
+
+        The options are `ttl`, `tags`, `expire_at`, `keep_ttl`, `if_absent`, `if_present` and `if_version`;
+        see `Cache.set`. Return whether the condition held, which is always True without one.
+        """
+        return self._run(self._cache.set, key, value, **options)
+
+    def compare_and_set(
+        self,
+        key: Key,
+        expected: V,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        keep_ttl: bool = False,
+    ) -> bool:
+        """Store `value` only if the key holds `expected`, types included; return whether it did."""
+        swap = self._cache.compare_and_set
+        return self._run(swap, key, expected, value, ttl=ttl, tags=tags, keep_ttl=keep_ttl)
+
+    def get_and_set(
+        self,
+        key: Key,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        keep_ttl: bool = False,
+    ) -> V | None:
+        """Store `value` and return the previous value, or None if the key was absent."""
+        return self._run(self._cache.get_and_set, key, value, ttl=ttl, tags=tags, keep_ttl=keep_ttl)
 
     def add(self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()) -> bool:
         """Store `value` only if `key` is absent; return whether it was."""
@@ -229,17 +270,37 @@ class SyncCache(Generic[V]):
         """Remove the time to live of `key`; return whether it is present."""
         return self._run(self._cache.persist, key)
 
-    def incr(self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT) -> int:
-        """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
+    @overload
+    def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int: ...
+    @overload
+    def incr(
+        self, key: Key, delta: float, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float: ...
+    def incr(
+        self, key: Key, delta: float = 1, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float:
+        """Add `delta` to a number and return the sum. An absent key starts at `initial`. See `Cache.incr`.
 
         Raises:
             KeyError: the key is absent and `initial` is None. Nothing was stored.
-            WrongTypeError: the value is not an integer, or the sum does not fit in 64 bits.
+            WrongTypeError: the key holds another type, or the sum does not fit in 64 bits.
         """
         return self._run(self._cache.incr, key, delta, initial=initial, ttl=ttl)
 
-    def decr(self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT) -> int:
-        """Subtract `delta` from an integer and return the result. See `incr`."""
+    @overload
+    def decr(
+        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
+    ) -> int: ...
+    @overload
+    def decr(
+        self, key: Key, delta: float, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float: ...
+    def decr(
+        self, key: Key, delta: float = 1, *, initial: float | None = 0, ttl: Ttl = DEFAULT
+    ) -> float:
+        """Subtract `delta` from a number and return the result. See `incr`."""
         return self.incr(key, -delta, initial=initial, ttl=ttl)
 
     def get_or_set(
@@ -271,19 +332,21 @@ class SyncCache(Generic[V]):
         value = load(self._cache, key, factory, ttl=ttl, tags=checked_tags, min_ttl=min_ttl)
         return cast(V, value)
 
-    def lock(self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0) -> SyncLock:
-        """Return the cluster-wide lock of `key`. `with` holds it and yields its fencing token.
+    def lock(
+        self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0, renew: bool = True
+    ) -> SyncLock:
+        """Return the lock of `key`. `with` holds it and yields its fencing token. See `Cache.lock`.
 
-        The lease is renewed in the background. During a network failure both sides may have a holder: use
-        this lock to save work, and `consistent_lock` where two holders would do harm. See
-        `DistributedMap.lock` and its guarantees.
+        With `renew`, the lease is renewed in the background. During a network failure both sides may have a
+        holder: use this lock to save work, and `consistent_lock` where two holders would do harm.
 
         Raises:
             LockTimeoutError: the lock did not become free within `wait` seconds.
             LockLostError: on exit, if the lock was lost and the block raised nothing.
-            ConfigError: this is not a cluster cache, or `lease` or `wait` is invalid.
+            ConfigError: the cache has no locks, or `lease` or `wait` is invalid.
         """
-        return SyncLock(self._engine, lambda wait: _lock_of(self._cache, key, lease, wait), wait)
+        make = partial(_called, self._cache.lock, key, lease=lease, renew=renew)
+        return SyncLock(self._engine, lambda wait: make(wait=wait), wait)
 
     def consistent_lock(self, name: str, *, wait: Wait = 60.0) -> SyncLock:
         """Return the consistent lock `name`. `with` holds it and yields its fencing token.
@@ -298,9 +361,10 @@ class SyncCache(Generic[V]):
             NoQuorumError: too few hosts are reachable.
             ConfigError: the cache was not opened with `cluster://`.
         """
-        return SyncLock(
-            self._engine, lambda wait: _consistent_lock_of(self._cache, name, wait), wait
-        )
+        engine = self._engine
+        if isinstance(engine, DirectEngine):  # A session needs an event loop that keeps it alive.
+            engine = LoopEngine(engine.root, None, may_block_loop=True)
+        return SyncLock(engine, lambda wait: _consistent_lock_of(self._cache, name, wait), wait)
 
     # -- many keys ---------------------------------------------------------------------------
 
@@ -320,12 +384,19 @@ class SyncCache(Generic[V]):
 
     # -- the whole cache ---------------------------------------------------------------------
 
-    def scan(self, prefix: str = "") -> Iterator[Key]:
+    def scan(self, prefix: str = "", *, match: str | None = None) -> Iterator[Key]:
         """Yield each key that begins with `prefix` once, in no particular order.
 
-        Keys that are added or removed during the scan may be missed. All others are yielded.
+        Keys that are added or removed during the scan may be missed. All others are yielded. `match` is a
+        pattern like those of Redis's `SCAN`.
         """
-        unfinished = [self._cache.scan(prefix)]
+        return self._iterate([self._cache.scan(prefix, match=match)])
+
+    def items(self, prefix: str = "", *, match: str | None = None) -> Iterator[tuple[Key, V]]:
+        """Yield the keys of `scan`, each with its value."""
+        return self._iterate([self._cache.items(prefix, match=match)])
+
+    def _iterate(self, unfinished: list[AsyncIterator[D]]) -> Iterator[D]:
         try:
             while unfinished:
                 yield from self._run(_take, unfinished)
@@ -337,9 +408,9 @@ class SyncCache(Generic[V]):
         """Return the number of keys."""
         return self._run(self._cache.size)
 
-    def clear(self) -> int:
-        """Remove every key that is present now; return how many."""
-        return self._run(self._cache.clear)
+    def clear(self, *, delete_rows: bool = False) -> int:
+        """Remove every key that is present now; return how many. See `Cache.clear` for `delete_rows`."""
+        return self._run(self._cache.clear, delete_rows=delete_rows)
 
     def invalidate_tags(self, *tags: str) -> int:
         """Remove every key that has one of `tags`; return how many."""
@@ -357,9 +428,85 @@ class SyncCache(Generic[V]):
                 if self in handles:
                     self._shared.pop(url, None)
 
+    # -- further features --------------------------------------------------------------------
+
+    def register_processor(self, name: str, function: Processor) -> None:
+        """Let `execute` run `function`. See `Cache.register_processor`."""
+        self._cache.register_processor(name, function)
+
+    def execute(self, key: Key, function: str, *arguments: Any) -> Any:  # Any: as `Cache.execute`
+        """Run an entry processor atomically on a key, and return its result. See `Cache.execute`."""
+        return self._run(self._cache.execute, key, function, *arguments)
+
+    def pipeline(self) -> SyncPipeline[V]:
+        """Return a `Pipeline`. Use `with users.pipeline() as batch:`, and read the results after it."""
+        from cache.features.blocking import SyncPipeline
+
+        return SyncPipeline(self._engine.wait, self._cache)
+
+    def add_index(self, path: str, *, name: str | None = None) -> None:
+        """Index a field of the dictionaries in this cache for `find`. See `Cache.add_index`."""
+        self._run(self._cache.add_index, path, name=name)
+
+    def remove_index(self, name: str) -> bool:
+        """Remove an index; return whether it existed."""
+        return self._run(self._cache.remove_index, name)
+
+    def indexes(self) -> Mapping[str, str]:
+        """Return the path of each index, by name."""
+        return self._run(self._cache.indexes)
+
+    def find(self, *, limit: int | None = None, **conditions: Any) -> Iterator[tuple[Key, V]]:
+        """Yield the key and value of each entry that meets all conditions. See `Cache.find`."""
+        # Any: a value or a condition.
+        return self._iterate([self._cache.find(limit=limit, **conditions)])
+
+    def events(
+        self,
+        *,
+        kinds: Iterable[EventKind] | None = None,
+        key: Key | None = None,
+        prefix: str | None = None,
+        include_value: bool = False,
+        after: str | None = None,
+    ) -> SyncEvents:
+        """Return a stream of changes to entries. Use `with users.events() as events`. See `Cache.events`."""
+        from cache.features.blocking import SyncEvents
+
+        make = partial(self._cache.events, kinds=kinds, key=key, prefix=prefix, after=after)
+        return SyncEvents(self._engine.wait, self._run(_called, make, include_value=include_value))
+
+    @overload
+    def topic(self, name: str, *, reliable: Literal[False] = False) -> SyncTopic: ...
+    @overload
+    def topic(
+        self, name: str, *, reliable: Literal[True], capacity: int = ..., capacity_bytes: int = ...
+    ) -> SyncReliableTopic: ...
+    def topic(
+        self, name: str, *, reliable: bool = False, **capacities: int
+    ) -> SyncTopic | SyncReliableTopic:
+        """Return a topic. A reliable one keeps messages, so that readers can resume. See `Cache.topic`."""
+        from cache.features.blocking import SyncReliableTopic, SyncTopic
+
+        if reliable:
+            kept = self._cache.topic(name, reliable=True, **capacities)
+            return SyncReliableTopic(self._engine.wait, kept)
+        return SyncTopic(self._engine.wait, self._cache.topic(name))
+
+    def topics(self, pattern: str = "*") -> SyncTopicPattern:
+        """Return the topics that match a pattern with `*`, `?`, `[a-z]`, `[^a-z]` and backslash escapes."""
+        from cache.features.blocking import SyncTopicPattern
+
+        return SyncTopicPattern(self._engine.wait, self._cache.topics(pattern))
+
+    def topic_counts(self) -> TopicCounts:
+        """Return the numbers of subscribers of all topics and patterns."""
+        counts: TopicCounts = self._run(_called, self._cache.topic_counts)
+        return counts
+
     def cached(self, *misplaced: Never, **options: Unpack[CachedOptions]) -> BlockingDecorator:
         """Return a decorator that stores function results in this cache. See `cache.cached`."""
-        from cache.decorator import cached  # noqa: PLC0415  # Imported on first use.
+        from cache.decorator import cached
 
         return cached(self, *misplaced, **options)
 
@@ -453,12 +600,9 @@ def _is_allowed(blocking: Blocking) -> bool:
     return blocking == "allow"
 
 
-async def _lock_of(cache: Cache[V], key: Key, lease: Wait, wait: Wait) -> Lock:
-    """Return the lock of `key`, including the prefixes of any namespaces."""
-    root, key = cache._locate(key)
-    if isinstance(root, ConnectedCache) and not root._runs_in_any_thread:
-        root = await root._open_for_call() or root
-    return root.lock(key, lease=lease, wait=wait)
+async def _called(function: Callable[..., D], *args: object, **kwargs: object) -> D:
+    """Call a plain method of a cache where the engine runs its coroutines."""
+    return function(*args, **kwargs)
 
 
 class _ConsistentHold:
@@ -492,7 +636,7 @@ class _ConsistentHold:
 async def _consistent_lock_of(cache: Cache[V], name: str, wait: Wait) -> _ConsistentHold:
     """Return a context manager for a consistent lock of the cache's node."""
     root = cache._root()
-    if not (isinstance(root, ConnectedCache) and root.is_member):
+    if not (isinstance(root, ConnectedCache) and hasattr(type(root), "node")):
         raise ConfigError(
             f"consistent_lock({name!r}): {type(root).__name__} has no node; open the cache with a "
             "cluster:// URL, and add data=false if this process should hold no entries"
@@ -501,13 +645,13 @@ async def _consistent_lock_of(cache: Cache[V], name: str, wait: Wait) -> _Consis
     return _ConsistentHold(cast("ClusterCache[V]", root).node.consistent.lock(name), wait)
 
 
-async def _take(unfinished: list[AsyncIterator[Key]]) -> list[Key]:
-    """Return the next keys of the one scan in `unfinished`, and remove that scan after its last key.
+async def _take(unfinished: list[AsyncIterator[D]]) -> list[D]:
+    """Return the next results of the one scan in `unfinished`, and remove that scan after its last one.
 
     The loop thus frees a finished scan. In the caller's thread, that would run a weakref callback of the
     loop, in which Python ignores the exception of a signal handler.
     """
-    taken: list[Key] = []
+    taken: list[D] = []
     async for key in unfinished[0]:
         taken.append(key)
         if len(taken) == SCAN_KEYS:

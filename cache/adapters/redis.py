@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, TypeVar, Unpack, cast, overload
 
 import msgpack
 
@@ -59,7 +59,7 @@ from cache.errors import (
 )
 from cache.flights import Factory, check_factory
 from cache.forks import watch
-from cache.interface import CacheEntry, CacheStats, ConnectedCache
+from cache.interface import CacheEntry, CacheStats, Conditions, ConnectedCache, key_filter
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
 from cache.load_attempts import share_load
 from cache.serializers import Serializer
@@ -351,9 +351,18 @@ class RedisCache(ConnectedCache[V]):
         return bool(stored)
 
     async def set(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
+        self,
+        key: Key,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        **conditions: Unpack[Conditions],
     ) -> bool:
         """Store `value` and return True. Replaces the previous value, time to live and tags."""
+        for name, given in conditions.items():
+            if given is not None and given is not False:
+                raise self._lacks(f"set({name}=…)")
         return await self._store(key, value, ttl, tags, "")
 
     async def add(
@@ -401,9 +410,9 @@ class RedisCache(ConnectedCache[V]):
         """Remove the time to live of `key`; return whether it is present."""
         return bool(await self._run(key, TOUCH, ""))
 
-    async def incr(
-        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
-    ) -> int:
+    async def incr(  # Any: `Cache.incr` also takes floats, which this method rejects
+        self, key: Key, delta: Any = 1, *, initial: Any = 0, ttl: Ttl = DEFAULT
+    ) -> Any:
         """Add `delta` to an integer and return the sum. An absent key starts at `initial`.
 
         `ttl` applies only if this call creates the key.
@@ -605,14 +614,15 @@ class RedisCache(ConnectedCache[V]):
                 if cursor == b"0":
                     break
 
-    async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
+    async def scan(self, prefix: str = "", *, match: str | None = None) -> AsyncIterator[Key]:
         """Yield each key that begins with `prefix` once, in no particular order.
 
         Keys that are added, removed or migrated to another server during the scan may be missed. The servers
         examine all their keys, and this process keeps the yielded keys in memory until the scan ends.
         """
+        is_wanted = key_filter("", match)
         async for page in self._pages(prefix):
-            for key in page:
+            for key in filter(is_wanted, page):
                 yield key
 
     async def size(self) -> int:
@@ -621,7 +631,7 @@ class RedisCache(ConnectedCache[V]):
         await self._refresh_info(self._here())
         return self._entries
 
-    async def clear(self) -> int:
+    async def clear(self, *, delete_rows: bool = False) -> int:
         """Remove every key that is present now; return how many. Other prefixes are not touched."""
         return await self._clear_prefix("")
 

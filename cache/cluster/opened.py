@@ -25,6 +25,7 @@ from cache.backends.host import HostCache
 from cache.background import loop_thread, register_async_member
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
+from cache.cluster.deferred import DeferredLock, DeferredStream, DeferredTopic
 from cache.cluster.discovery.hosts import settings_of_entry_point, with_process_tag
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
@@ -39,6 +40,8 @@ from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableErro
 from cache.exits.async_members import async_members
 from cache.exits.children import is_pool_child
 from cache.exits.gunicorn import repeat_missed_sigterm
+from cache.features.processors import Processor, Processors
+from cache.features.topics.plain import TopicCounts, check_topic
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
@@ -53,7 +56,16 @@ F = TypeVar("F", bound=Callable[..., object])
 
 BOUND: Final = (
     *sorted(Cache.__abstractmethods__ - {"close", "stats"}),
+    "add_index",
+    "compare_and_set",
     "decr",
+    "execute",
+    "find",
+    "get_and_set",
+    "indexes",
+    "items",
+    "pipeline",
+    "remove_index",
     "_drop_cached",
     "_invalidate_cached",
     "_peek",
@@ -129,6 +141,19 @@ def _after_opening(method: F) -> F:
     return cast(F, call)  # The map is a `Cache`, so its method has this signature.
 
 
+def _iterating(method: F) -> F:
+    """Like `_after_opening`, for a method that returns an async iterator."""
+
+    @wraps(method, updated=())
+    async def call(
+        self: OpenedCache[Any, Any], /, *args: object, **kwargs: object
+    ) -> AsyncIterator[object]:
+        async for item in getattr(await self._open_for_call(), method.__name__)(*args, **kwargs):
+            yield item
+
+    return cast(F, call)
+
+
 class OpenedCache(ConnectedCache[V], Generic[V, L]):
     """A cluster map with its own node or client, opened by the first awaited call or by `async with`.
 
@@ -166,6 +191,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         self._default_ttl = ttl
         self._serializer = serializer
         self._near_cache = near_cache
+        self._processors = Processors()
         self._instance: _Instance[L] | None = None
         self._open_map: DistributedMap[V] | None = None
         self._closed = False
@@ -413,31 +439,52 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
     _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)
     add = _after_opening(Cache.add)
+    add_index = _after_opening(Cache.add_index)
     clear = _after_opening(Cache.clear)
+    compare_and_set = _after_opening(Cache.compare_and_set)
     decr = _after_opening(Cache.decr)
     delete = _after_opening(Cache.delete)
     delete_many = _after_opening(Cache.delete_many)
     execute = _after_opening(Cache.execute)
     exists = _after_opening(Cache.exists)
     get = _after_opening(Cache.get)
+    get_and_set = _after_opening(Cache.get_and_set)
     get_entry = _after_opening(Cache.get_entry)
     get_many = _after_opening(Cache.get_many)
     get_or_set = _after_opening(Cache.get_or_set)
     incr = _after_opening(Cache.incr)
+    indexes = _after_opening(Cache.indexes)
     invalidate_tags = _after_opening(Cache.invalidate_tags)
     persist = _after_opening(Cache.persist)
     pop = _after_opening(Cache.pop)
+    remove_index = _after_opening(Cache.remove_index)
     replace = _after_opening(Cache.replace)
     set = _after_opening(Cache.set)
     set_many = _after_opening(Cache.set_many)
     size = _after_opening(Cache.size)
     touch = _after_opening(Cache.touch)
     ttl = _after_opening(Cache.ttl)
+    find = _iterating(Cache.find)
+    items = _iterating(Cache.items)
+    scan = _iterating(Cache.scan)
 
-    async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
-        """Yield the keys that begin with `prefix`."""
-        async for key in (await self._open_for_call()).scan(prefix):
-            yield key
+    # Any: below, the arguments and the handles that `Cache` describes.
+
+    def lock(self, key: Key, **options: Any) -> Any:
+        """Return the lock of `key`. Its first use opens the cache, and checks the options."""
+        return DeferredLock(self._open_for_call, lambda opened: opened.lock(key, **options))
+
+    def events(self, **options: Any) -> Any:
+        """Return a stream of changes to entries. Entering it opens the cache, and checks the options."""
+
+        async def make() -> object:
+            return (await self._open_for_call()).events(**options)
+
+        return DeferredStream(make)
+
+    def register_processor(self, name: str, function: Processor) -> None:
+        """Let `execute` run `function`. It runs on the key's owner, so every member must register it."""
+        self._processors.register(name, function)
 
     async def _clear_prefix(self, prefix: str) -> int:
         return await (await self._open_for_call())._clear_prefix(prefix)
@@ -509,6 +556,31 @@ class ClusterCache(OpenedCache[V, Node]):
         """
         return self._link()
 
+    def register_processor(self, name: str, function: Processor) -> None:
+        """Let `execute` run `function`. It runs on the key's owner, so every member must register it."""
+        super().register_processor(name, function)
+        if self._instance is not None and self._instance.starting is not None:
+            self._instance.starting.register_processor(name, function)
+
+    def topic(self, name: str, **options: Any) -> Any:  # Any: see `Cache.topic`
+        """Return a topic of the cluster. Its first use opens the cache."""
+        return self._deferred(check_topic(name), lambda node: node.topic(name, **options))
+
+    def topics(self, pattern: str = "*") -> Any:  # Any: see `Cache.topics`
+        """Return the cluster's topics that match a pattern. A subscription opens the cache."""
+        return self._deferred(check_topic(pattern, "pattern"), lambda node: node.topics(pattern))
+
+    def _deferred(self, name: str, take: Callable[[Node], object]) -> DeferredTopic:
+        async def make() -> object:
+            await self._open_for_call()
+            return take(self.node)
+
+        return DeferredTopic(name, make)
+
+    def topic_counts(self) -> TopicCounts:
+        """Return the numbers of subscribers that this member knows of; none before the cache is open."""
+        return TopicCounts({}, {}) if self._open_map is None else self.node.topic_counts()
+
     async def _start(self) -> Node:
         if self._environment is None and is_pool_child():
             loop_thread().follow_parent()
@@ -560,6 +632,8 @@ class ClusterCache(OpenedCache[V, Node]):
     async def _start_node(self, node: Node) -> None:
         if self._instance is not None:
             self._instance.starting = node
+        for name, function in self._processors.functions.copy().items():
+            node.register_processor(name, function)
         # This precedes the start, because others may migrate entries to the node during it.
         if self._environment is None and node.config.data and not loop_thread().is_current:
             node._on_release = register_async_member(self.close, node._dump_at_exit)

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Any, Final, Literal, get_args
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, Literal, Self, get_args
 
 from msgspec.msgpack import Decoder
 
 from cache.codec import decode_key, encode_key, key_starts
 from cache.errors import ConfigError
 from cache.features.backend import Backend
-from cache.features.streams import FETCH, Stream, pack_position, unpack_position
+from cache.features.streams import FETCH, Signals, Stream, pack_position, unpack_position
 from cache.keys import Key
 from cache.store.eviction import Purge
 from cache.store.operation import At, Operation
-from cache.store.records import Message
+from cache.store.records import PLACE, Message
 from cache.store.rows import CHANGES, FOLLOWERS, Rows
 
 EventKind = Literal["created", "updated", "removed", "expired", "evicted", "invalidated"]
@@ -85,57 +86,51 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
 
     def __init__(
         self,
-        backend: Backend,
-        name: str,
-        decode: Callable[[bytes], object],
+        signals: Signals,
+        places: Sequence[At],
+        decode: Callable[[Any], object],  # Any: a value as the log keeps it
         *,
-        kinds: Iterable[EventKind] | None,
-        key: Key | None,
-        prefix: str | None,
-        include_value: bool,
-        after: str | None,
+        kinds: Iterable[EventKind] | None = None,
+        key: Key | None = None,
+        prefix: str | None = None,
+        include_value: bool = False,
+        after: str | None = None,
     ) -> None:
-        super().__init__(backend, backend.parts(name))
+        super().__init__(signals, places)
         self._kinds = KINDS if kinds is None else tuple(kinds)
         if not self._kinds or any(kind not in KINDS for kind in self._kinds):
             raise ConfigError(f"kinds={self._kinds!r}: give one or more of {KINDS}")
         if key is not None and prefix is not None:
             raise ConfigError("key and prefix: give one of them")
-        self._name = name
         self._key = None if key is None else encode_key(key)
         self._starts = key_starts((prefix or "").encode())
         self._decode = decode if include_value else None
         self._read: dict[At, bytes] = {}
         """For each log: the place of the last message that the application has read."""
         if after is not None:
-            places = unpack_position(after, list[bytes], "the `token` of an earlier stream")
-            if len(places) != len(self._places) or any(len(place) != 20 for place in places):
+            read = unpack_position(after, list[bytes], "the `token` of an earlier stream")
+            if len(read) != len(places) or any(len(place) != PLACE.size for place in read):
                 raise ConfigError(f"after={after!r:.80}: give the `token` of a stream of this map")
-            self._read = dict(zip(self._places, places, strict=True))
+            self._read = dict(zip(places, read, strict=True))
 
     def __repr__(self) -> str:
-        return f"<EntryEvents of {self._name!r}>"
+        return f"<EntryEvents of {self._places[0][0]!r}>"
 
     @property
     def token(self) -> str:
         """The position after the last event that was read, for `events(after=…)`."""
         return pack_position([self._read.get(at, b"") for at in self._places])
 
+    @abstractmethod
+    async def _follow(self, at: At) -> bytes:
+        """Have a part's changes logged, and return the end of that log."""
+
+    @abstractmethod
+    def _unpack(self, change: Any) -> tuple[EventKind, bytes, Any]:  # Any: as the log keeps them
+        """Return the kind, the encoded key and the value of a change."""
+
     async def _open(self, at: At) -> bytes:
-        return self._read.setdefault(at, await self._backend.run(Follow(at, self._id)))
-
-    def _leave(self, at: At) -> None:
-        self._backend.send(Unfollow(at, self._id))
-
-    async def _fetch(self, at: At, after: bytes) -> list[Message]:
-        while True:
-            messages, is_known, has_due = await self._backend.run(ReadChanges(at, self._id, after))
-            if not is_known and self._state == "open":  # The log begins anew, which shows as a gap.
-                await self._backend.run(Follow(at, self._id))
-            elif has_due and not messages:
-                await self._backend.run(Purge(at))
-            else:
-                return messages
+        return self._read.setdefault(at, await self._follow(at))
 
     def _take(self, at: At, message: Message) -> EntryEvent | EventsMissed | None:
         if message.missed != 0:
@@ -144,7 +139,7 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
         self._read[at] = message.place
         if not message.value:  # The first message of a log only names it.
             return None
-        kind, key, value = _change(message.value)
+        kind, key, value = self._unpack(message.value)
         if (
             kind not in self._kinds
             or self._key not in (None, key)
@@ -152,3 +147,66 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
         ):
             return None
         return EntryEvent(kind, decode_key(key), self._decode and self._decode(value))
+
+
+class StoredEvents(EntryEvents):
+    """The events of a map in a store."""
+
+    def __init__(
+        self, backend: Backend, name: str, decode: Callable[[bytes], object], **options: Any
+    ) -> None:  # Any: the options of `Cache.events`
+        super().__init__(backend, backend.parts(name), decode, **options)
+        self._backend = backend
+
+    async def _follow(self, at: At) -> bytes:
+        return await self._backend.run(Follow(at, self._id))
+
+    def _leave(self, at: At) -> None:
+        self._backend.send(Unfollow(at, self._id))
+
+    async def _fetch(self, at: At, after: bytes) -> list[Message]:
+        while True:
+            messages, is_known, has_due = await self._backend.run(ReadChanges(at, self._id, after))
+            if not is_known and self._state == "open":  # The log begins anew, which shows as a gap.
+                await self._follow(at)
+            elif has_due and not messages:
+                await self._backend.run(Purge(at))
+            else:
+                return messages
+
+    def _unpack(self, change: bytes) -> tuple[EventKind, bytes, bytes]:
+        return _change(change)
+
+
+class RenamedEvents:
+    """Events with the keys that a namespace has for them. See `EntryEvents`."""
+
+    def __init__(self, events: EntryEvents, rename: Callable[[Key], Key]) -> None:
+        self._events = events
+        self._rename = rename
+
+    @property
+    def token(self) -> str:
+        """The position after the last event that was read, for `events(after=…)`."""
+        return self._events.token
+
+    async def __aenter__(self) -> Self:
+        await self._events.__aenter__()
+        return self
+
+    async def __aexit__(self, *outcome: object) -> None:
+        await self._events.__aexit__(*outcome)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> object:
+        return self._renamed(await anext(self._events))
+
+    async def _next_within(self, seconds: float) -> object:
+        return self._renamed(await self._events._next_within(seconds))
+
+    def _renamed(self, event: object) -> object:
+        return (
+            replace(event, key=self._rename(event.key)) if isinstance(event, EntryEvent) else event
+        )

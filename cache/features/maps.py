@@ -9,7 +9,7 @@ from cache.durations import Wait
 from cache.entries import CacheStats
 from cache.features.backend import Backend
 from cache.features.drivers import drive
-from cache.features.events import EntryEvents, EventKind
+from cache.features.events import EntryEvents, EventKind, StoredEvents
 from cache.features.limits import Hit
 from cache.features.loads.handle import Loads
 from cache.features.locks import Lock
@@ -53,7 +53,7 @@ class SharedMap(Queries[V], Loads[V], Processing[V]):
         include_value: bool = False,
         after: str | None = None,
     ) -> EntryEvents:
-        return EntryEvents(
+        return StoredEvents(
             self._backend,
             self.name,
             lambda encoded: self._decoded(encoded, None),

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from cache.codec import decode_key, decode_value, encode_value
-from cache.durations import Default, parse_ttl
+from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ConfigError, OverloadedError, UnknownProcessorError
 from cache.features.drivers import sleep
 from cache.features.entries.operations import Edit
@@ -45,7 +45,8 @@ KEPT: Final = KeepTtl.KEPT
 class Change(NamedTuple):
     """What a processor has left of an entry."""
 
-    value: bytes | None
+    value: Any  # Any: the value as the cache keeps it
+    """None if the key is absent."""
     expiry: float = math.inf
     tags: tuple[str, ...] = ()
     is_touch: bool = False
@@ -60,7 +61,7 @@ class MutableEntry:
 
     def __init__(self, key: bytes, held: Entry | None, now: float, *, default_ttl: float) -> None:
         self._key = key
-        self._held = held
+        self._version = None if held is None else held.version
         self._now = now
         self._default_ttl = default_ttl
         self._state = Change(None) if held is None else Change(held.value, held.expiry, held.tags)
@@ -79,7 +80,8 @@ class MutableEntry:
     @property
     def raw(self) -> bytes | None:
         """The encoded value, None if the key is absent."""
-        return self._state.value
+        raw: bytes | None = self._state.value
+        return raw
 
     @property
     def value(self) -> Any:  # Any: a MessagePack value
@@ -94,7 +96,7 @@ class MutableEntry:
     @property
     def version(self) -> tuple[int, int] | None:
         """Version that was stored when the function began, None if the key was absent."""
-        return None if self._held is None else (self._held.version, 0)
+        return None if self._version is None else (self._version, 0)
 
     def set(self, value: Any, ttl: Ttl | KeepTtl = KEPT) -> None:  # Any: a MessagePack value
         """Store a value, and keep the entry's tags. By default the key keeps its time to live.
@@ -121,11 +123,13 @@ class MutableEntry:
         self._state, self._is_changed = Change(None), True
 
     def _expiry(self, ttl: Ttl | KeepTtl) -> float:
-        if isinstance(ttl, KeepTtl) and self.exists:
-            return self._state.expiry
-        if isinstance(ttl, (KeepTtl, Default)):
-            return self._now + self._default_ttl
-        return self._now + (parse_ttl(ttl) or math.inf)
+        if not isinstance(ttl, KeepTtl):
+            return self._expiry_after(ttl)
+        return self._state.expiry if self.exists else self._expiry_after(DEFAULT)
+
+    def _expiry_after(self, ttl: Ttl) -> float:
+        seconds = self._default_ttl if isinstance(ttl, Default) else parse_ttl(ttl)
+        return self._now + (seconds or math.inf)
 
     def take(self) -> Change | None:
         """Return the change, or None if there is none."""

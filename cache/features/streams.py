@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import os
 from abc import ABC, abstractmethod
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from msgspec import MsgspecError
 from msgspec.msgpack import decode, encode
 
 from cache.errors import ClosedError, ConfigError
-from cache.features.backend import Backend
 from cache.store.operation import At
 from cache.store.records import Message
 
@@ -26,14 +26,30 @@ LOOK_INTERVAL: Final = 0.5
 """Seconds after which a reader looks without a signal, because a writer may have died before it gave one."""
 
 
+class Signals(Protocol):
+    """The part of a `Backend` with which a reader waits."""
+
+    def marks(self, *places: At) -> Mapping[At, int]:
+        """Return the state of addresses, for a later `wait`."""
+        ...
+
+    async def wait(self, marks: Mapping[At, int], seconds: float) -> None:
+        """Wait until one of the addresses has been signalled since `marks`."""
+        ...
+
+    def monotonic(self) -> float:
+        """Return the clock of waits."""
+        ...
+
+
 class Stream(ABC, Generic[T]):
     """Messages of some logs. Use `async with`, then `async for`.
 
     If several tasks read one stream, one of them receives each message.
     """
 
-    def __init__(self, backend: Backend, places: Sequence[At]) -> None:
-        self._backend = backend
+    def __init__(self, signals: Signals, places: Sequence[At]) -> None:
+        self._signals = signals
         self._places = places
         self._id = os.urandom(8)
         self._fetched: dict[At, bytes] = {}
@@ -71,35 +87,50 @@ class Stream(ABC, Generic[T]):
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._state = "closed"
-        for at in self._places:
+        was_open, self._state = self._state == "open", "closed"
+        for at in self._places if was_open else ():
             self._leave(at)
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
-        backend = self._backend
+        item = await self._next_within(math.inf)
+        assert item is not None, "the wait has no limit"
+        return item
+
+    async def _next_within(self, seconds: float) -> T | None:
+        """Return the next message, or None after `seconds`. A blocking caller cannot cancel a wait."""
+        signals = self._signals
+        deadline = signals.monotonic() + seconds
         while self._state == "open":
             while self._queue:
                 if (item := self._take(*self._queue.popleft())) is not None:
                     return item
-            marks, seen = backend.marks(*self._places), dict(self._seen)
-            if backend.monotonic() >= self._look_at:
-                seen, self._look_at = {}, backend.monotonic() + LOOK_INTERVAL
-            for at, mark in marks.items():
-                if seen.get(at) != mark:
-                    after = self._fetched[at]
-                    if not (messages := await self._fetch(at, after)):
-                        seen[at] = mark
-                    elif self._fetched[at] is after:  # Otherwise another task was faster.
-                        self._fetched[at] = messages[-1].place
-                        self._queue.extend((at, message) for message in messages)
-            self._seen = seen
-            await backend.wait(marks, 0.0 if seen != marks else self._look_at - backend.monotonic())
+            marks = signals.marks(*self._places)
+            has_fetched, now = await self._look(marks), signals.monotonic()
+            if not has_fetched and now >= deadline:
+                return None
+            await signals.wait(marks, 0.0 if has_fetched else min(self._look_at, deadline) - now)
         if self._state == "new":
-            raise ClosedError(f"{self!r}: enter it first, with `async with`")
+            raise ClosedError(f"{self!r}: enter it first, with `with` or `async with`")
         raise StopAsyncIteration
+
+    async def _look(self, marks: Mapping[At, int]) -> bool:
+        """Fetch from the logs that may have news, and return whether any had."""
+        seen, now = dict(self._seen), self._signals.monotonic()
+        if now >= self._look_at:
+            seen, self._look_at = {}, now + LOOK_INTERVAL
+        for at, mark in marks.items():
+            if seen.get(at) != mark:
+                after = self._fetched[at]
+                if not (messages := await self._fetch(at, after)):
+                    seen[at] = mark
+                elif self._fetched[at] is after:  # Otherwise another task was faster.
+                    self._fetched[at] = messages[-1].place
+                    self._queue.extend((at, message) for message in messages)
+        self._seen = seen
+        return seen != marks
 
 
 def pack_position(places: object) -> str:

@@ -15,34 +15,34 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context
 from copy import deepcopy
+from datetime import datetime
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, cast, overload
 
 from cache.cached_factory import is_counted
 from cache.clock import Clock, SystemClock
 from cache.codec import check_key, check_value, encode_key, naming_key
 from cache.durations import DEFAULT, Default, parse_ttl
+from cache.entries import ABSENT
 from cache.errors import ClosedError, CodecError, ConfigError
-from cache.flights import Factory, Flight, Loaded, SingleFlight
+from cache.features.entries.numbers import add, check_numbers
+from cache.features.entries.options import condition_of, format_version, seconds_until
+from cache.flights import Factory, Flight, Loaded
 from cache.forks import watch
-from cache.interface import Cache, CacheEntry, CacheStats, V
-from cache.keys import (
-    K,
-    Key,
-    Ttl,
-    add_whole,
-    check_keys,
-    check_plain_key,
-    check_tags,
-    has_prefix,
-)
+from cache.interface import CacheEntry, CacheStats, Conditions, V, key_filter
+from cache.keys import K, Key, Ttl, check_keys, check_plain_key, check_tags
+from cache.local.base import InProcessCache
 from cache.local.eviction import POLICIES, USES_MAX, Entry
 from cache.local.store import Store
-from cache.sharing import REUSABLE, check_reusable
+from cache.sharing import REUSABLE, check_reusable, private_copy
 from cache.sliding_window import Hits, Verdict, slide
 
 if TYPE_CHECKING:
+    from cache.features.events import EntryEvents
     from cache.serializers import Serializer
+
+# ruff: noqa: PLC0415  (a cache that only gets and sets loads no feature, and no SQLite)
 
 D = TypeVar("D")
 
@@ -57,7 +57,7 @@ SWEEP_INTERVAL: Final = 1.0
 """Seconds between two sweeps of an idle cache. Equals the width of the timing wheel's buckets."""
 
 
-class LocalCache(Cache[V]):
+class LocalCache(InProcessCache[V]):
     """A bounded cache of Python objects in this process.
 
     Values are stored by reference, so changing a stored list changes what other callers get. Any object is
@@ -65,7 +65,7 @@ class LocalCache(Cache[V]):
 
     Guarantees:
         Bounds: after every call, the cache holds at most `max_entries` keys and `max_bytes` bytes (`store.py`
-        defines the bytes). A value larger than `max_bytes` is discarded without an error.
+        defines the bytes). A value larger than `max_bytes` raises `CodecError`, and changes nothing.
         Expiry: an expired key is never returned. Its memory is freed within approximately one second.
 
     Args:
@@ -121,14 +121,10 @@ class LocalCache(Cache[V]):
             weigh=weigh,
         )
         self._ttl = _check_ttl("ttl", ttl)
-        self._clock: Clock = clock or SystemClock()
+        super().__init__(clock or SystemClock())
         self.copies_values = copy or strict
         self.copy_value: Callable[[V], V] = _round_trip(serializer) if strict else _deep_copy
         self._is_strict, self._serializer = strict, serializer
-        self.flights: SingleFlight[V] = SingleFlight()
-        self._closed = False
-        self.flights.survive_forks()
-        self._lock = self.flights.lock
         self._monotonic = self._clock.monotonic
         self._has_max_idle = idle is not None
         self._sweep_at = -math.inf
@@ -251,7 +247,13 @@ class LocalCache(Cache[V]):
             return CacheEntry(self._out(entry), ends_at - now)
 
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
-        """Return the value of `key` with the seconds it has left. Counts as a use of the key."""
+        """Return the value of `key` with the seconds it has left, and its version. Counts as a use."""
+        with self._lock:
+            entry = self.get_entry_nowait(key)
+            version = entry and format_version(self._store.version(check_plain_key(key)))
+            return entry and CacheEntry(entry.value, entry.ttl, version)
+
+    async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
         return self.get_entry_nowait(key)
 
     async def _peek_again(self, key: Key, default: object) -> object:
@@ -285,10 +287,10 @@ class LocalCache(Cache[V]):
         """Store a value under a validated key. Every write of a caller's value uses this method."""
         if type(value) not in REUSABLE:
             check_reusable(value)
-        if self.flights.loading:
-            self.flights.outdate(key)
         kept = self._copy_in(key, value) if self.copies_values else value
         self._store.put(key, kept, expires_at=expires_at, now=now, tags=tags)
+        if self.flights.loading:
+            self.flights.outdate(key)
         if self._timer is None and (expires_at != NEVER or self._has_max_idle):
             self._schedule_sweep(now)
 
@@ -301,9 +303,17 @@ class LocalCache(Cache[V]):
             raise naming_key(key, error) from error
 
     async def set(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
+        self,
+        key: Key,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        **conditions: Unpack[Conditions],
     ) -> bool:
-        """Store `value` and return True. Replaces the previous value, time to live and tags."""
+        """Store `value`, replacing the previous value, time to live and tags. See `Cache.set`."""
+        if conditions:
+            return self._set_if(key, value, ttl, tags, **conditions)
         with self._lock:
             now = self._now()
             checked_tags = check_tags(tags) if tags else ()
@@ -318,26 +328,129 @@ class LocalCache(Cache[V]):
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
         """Store `value` only if `key` is absent; return whether it was."""
-        return self._put_if(key, value, ttl, tags, present=False)
+        return self._put_if(key, value, ttl, tags, lambda held: held is None)
 
     async def replace(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> bool:
         """Store `value` only if `key` is present; return whether it was."""
-        return self._put_if(key, value, ttl, tags, present=True)
+        return self._put_if(key, value, ttl, tags, lambda held: held is not None)
 
-    def _put_if(self, key: Key, value: V, ttl: Ttl, tags: Iterable[str], *, present: bool) -> bool:
+    def _set_if(
+        self,
+        key: Key,
+        value: V,
+        ttl: Ttl,
+        tags: Iterable[str],
+        *,
+        expire_at: float | datetime | None = None,
+        keep_ttl: bool = False,
+        if_absent: bool = False,
+        if_present: bool = False,
+        if_version: str | None = None,
+    ) -> bool:
+        condition, version = condition_of(
+            if_absent=if_absent, if_present=if_present, if_version=if_version
+        )
+
+        def holds(held: Entry[V] | None) -> bool:
+            if held is None:
+                return condition in ("always", "absent")
+            return condition != "absent" and (
+                version is None or version == self._store.version(check_plain_key(key))
+            )
+
+        return self._put_if(key, value, ttl, tags, holds, expire_at=expire_at, keep_ttl=keep_ttl)
+
+    async def compare_and_set(
+        self,
+        key: Key,
+        expected: V,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        keep_ttl: bool = False,
+    ) -> bool:
+        """Store `value` only if the key holds `expected`. Arbitrary objects are compared by `==`."""
+        from cache.features.entries.operations import is_same_value
+
+        wanted = self._as_read(expected)
+
+        def holds(held: Entry[V] | None) -> bool:
+            try:
+                return held is not None and is_same_value(held[0], wanted)
+            except CodecError:
+                return held is not None and bool(held[0] == wanted)
+
+        return self._put_if(key, value, ttl, tags, holds, keep_ttl=keep_ttl)
+
+    async def get_and_set(
+        self,
+        key: Key,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        keep_ttl: bool = False,
+    ) -> V | None:
+        """Store `value` and return the previous value, or None if the key was absent."""
+        with self._lock:
+            held = self._store.peek(check_plain_key(key), self._now())
+            self._put_if(key, value, ttl, tags, lambda _: True, keep_ttl=keep_ttl)
+            return None if held is None else self._out(held)
+
+    def _put_if(
+        self,
+        key: Key,
+        value: V,
+        ttl: Ttl,
+        tags: Iterable[str],
+        holds: Callable[[Entry[V] | None], bool],
+        *,
+        expire_at: float | datetime | None = None,
+        keep_ttl: bool = False,
+    ) -> bool:
         with self._lock:
             now = self._now()
             checked_tags = check_tags(tags)
             key = check_plain_key(key)
-            expires_at = self._expires_at(ttl, now)
-            if (self._store.peek(key, now) is not None) is not present:
+            expires_at, held = self._expires_at(ttl, now), self._store.peek(key, now)
+            if expire_at is not None or keep_ttl:
+                left = seconds_until(expire_at, self._clock.wall(), ttl=ttl, keep_ttl=keep_ttl)
+                if left is not None:
+                    expires_at = now + left
+                elif held is not None:
+                    expires_at = held[1]
+            if not holds(held):
                 if self._is_strict:  # A cluster rejects the value before it looks at the key.
                     self._copy_in(key, value)
                 return False
             self._put(key, value, expires_at, now, checked_tags)
             return True
+
+    async def execute(self, key: Key, function: str, *arguments: Any) -> Any:  # Any: its own types
+        """Run an entry processor atomically on a key, and return its result."""
+        from cache.local.entry import LocalEntry
+
+        process, store = self._processors().named(function), self._store
+        with self._lock:
+            now, key = self._now(), check_plain_key(key)
+            found = store.peek(key, now)
+            held = found and (found[0], found[1], store.tags(key), store.version(key))
+            copy = self.copy_value if self.copies_values else private_copy
+            entry = LocalEntry(key, held, now, partial(self._expires_at, now=now), copy)
+            result = self._as_read(process(entry, *map(self._as_read, arguments)))
+            if (change := entry.take()) is None:
+                return result
+            if change.value is None:
+                self._delete(key)
+            elif change.is_touch:
+                store.touch(key, expires_at=change.expiry, now=now)
+                self._schedule_sweep(now)
+            else:
+                self._put(key, change.value[0], change.expiry, now, change.tags)
+            return result
 
     async def delete(self, key: Key) -> bool:
         """Remove `key`; return whether it was present."""
@@ -372,10 +485,12 @@ class LocalCache(Cache[V]):
         """Remove the time to live of `key`; return whether it is present. `max_idle` still applies."""
         return await self.touch(key, None)
 
-    async def incr(
-        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
-    ) -> int:
-        """Add `delta` to an integer and return the sum. An absent key starts at `initial`."""
+    async def incr(  # Any: an `int` for integers, and otherwise a `float`
+        self, key: Key, delta: Any = 1, *, initial: Any = 0, ttl: Ttl = DEFAULT
+    ) -> Any:
+        """Add `delta` to a number and return the sum. An absent key starts at `initial`."""
+        if type(delta) is not int or type(initial) is not int:
+            delta, initial = check_numbers(delta, initial)
         with self._lock:
             now = self._now()
             key = check_plain_key(key)
@@ -383,7 +498,7 @@ class LocalCache(Cache[V]):
             entry = self._store.peek(key, now)
             if entry is None and initial is None:
                 raise KeyError(key)
-            total = add_whole(initial if entry is None else entry[0], delta)
+            total = add(initial if entry is None else entry[0], delta, initial)
             expires_at = fresh_expires_at if entry is None else entry[1]
             # In a cache of counters, V includes int.
             self._put(key, cast(V, total), expires_at, now, self._store.tags(key))
@@ -422,17 +537,28 @@ class LocalCache(Cache[V]):
                 if entry is not None:
                     return self._out(entry)
 
-        def keep(loaded: Loaded[V], flight: Flight[V]) -> None:
-            now = self._now()  # The load took a while.
-            own = seconds if isinstance(loaded.ttl, Default) else parse_ttl(loaded.ttl)
-            all_tags = loaded._tags_with(checked_tags)
-            if loaded.store and flight.may_keep(all_tags):
-                self._put(key, loaded.value, self._store.expires_at(own, now), now, all_tags)
-
+        keep = partial(self._keep, key, ttl=seconds, tags=checked_tags, min_ttl=min_ttl)
         value = await self.flights.run(
             key, factory, keep, checked_tags, needs_new_load=min_ttl == math.inf
         )
         return self.copy_value(value) if self.copies_values else value
+
+    def _keep(
+        self,
+        key: Key,
+        loaded: Loaded[V],
+        flight: Flight[V],
+        *,
+        ttl: Ttl,
+        tags: tuple[str, ...],
+        min_ttl: float,
+    ) -> None:
+        now = self._now()  # The load took a while.
+        expires_at = self._expires_at(ttl if isinstance(loaded.ttl, Default) else loaded.ttl, now)
+        all_tags = loaded._tags_with(tags)
+        if loaded.store and flight.may_keep(all_tags):
+            with self._returning_unstored(min_ttl):
+                self._put(key, loaded.value, expires_at, now, all_tags)
 
     def _lasts(self, key: Key, min_ttl: float, now: float) -> bool:
         """Return whether `key` has at least `min_ttl` seconds left. Always False for `math.inf`."""
@@ -450,7 +576,7 @@ class LocalCache(Cache[V]):
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
     ) -> None:
-        """Store all `items`, or none of them if a key or the time to live is invalid."""
+        """Store all `items`, or none of them if a key, a size or the time to live is invalid."""
         with self._lock:
             now = self._now()
             plain = [(check_plain_key(key), value) for key, value in items.items()]
@@ -458,6 +584,8 @@ class LocalCache(Cache[V]):
             checked_tags = check_tags(tags)
             if self._is_strict:  # A cluster stores nothing if it rejects one value.
                 plain = [(key, self._copy_in(key, value)) for key, value in plain]
+            for key, value in plain:
+                self._store.check_size(key, value)
             for key, value in plain:
                 self._put(key, value, self._store.expires_at(seconds, now), now, checked_tags)
 
@@ -467,14 +595,32 @@ class LocalCache(Cache[V]):
 
     # -- the whole cache ---------------------------------------------------------------------
 
-    async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
+    async def scan(self, prefix: str = "", *, match: str | None = None) -> AsyncIterator[Key]:
         """Yield the keys with `prefix` that were present at the start of the scan and still are."""
+        is_wanted = key_filter(prefix, match)
         with self._lock:
             self._now()
             keys = self._store.snapshot()
-        for key in keys:
-            if has_prefix(key, prefix) and await self.exists(key):
+        for key in filter(is_wanted, keys):
+            if await self.exists(key):
                 yield key
+
+    async def items(
+        self, prefix: str = "", *, match: str | None = None
+    ) -> AsyncIterator[tuple[Key, V]]:
+        """Yield the keys of `scan`, each with its value. Does not count as a use of the keys."""
+        async for key in self.scan(prefix, match=match):
+            if (value := await self._peek_again(key, ABSENT)) is not ABSENT:
+                yield key, cast(V, value)
+
+    def events(self, **options: Any) -> EntryEvents:  # Any: see `Cache.events`
+        """Return a stream of changes to entries. The values in events are shared like those of `get`."""
+        from cache.local.changes import ChangeLog, LocalEvents
+
+        with self._lock:
+            log = self._store.changes = self._store.changes or ChangeLog()
+        copy = self.copy_value if self.copies_values else lambda value: value
+        return LocalEvents(log, self._lock, self._now, copy, **options)
 
     async def size(self) -> int:
         """Return the number of keys that have not expired."""
@@ -482,7 +628,7 @@ class LocalCache(Cache[V]):
             self._store.purge(self._now())
             return len(self._store.entries)
 
-    async def clear(self) -> int:
+    async def clear(self, *, delete_rows: bool = False) -> int:
         """Remove every key that is present now; return how many."""
         with self._lock:
             now = self._now()
@@ -496,7 +642,7 @@ class LocalCache(Cache[V]):
             checked_tags = check_tags(tags)
             self.flights.invalidate(checked_tags)
             keys = [key for tag in checked_tags for key in self._store.tagged(tag)]
-            return sum([self._store.delete(key, now) is not None for key in keys])
+            return sum([self._store.delete(key, now, "invalidated") is not None for key in keys])
 
     def _as_read(self, value: object) -> object:
         return self.copy_value(cast(V, value)) if self._is_strict else value  # Any value fits.
@@ -510,10 +656,6 @@ class LocalCache(Cache[V]):
     def _shortest_lifetime(self, ttl: float) -> float:
         return self._store.shortest_lifetime(ttl)
 
-    def _outdate_loads(self, prefix: str) -> None:
-        with self._lock:
-            self.flights.outdate_all(prefix)
-
     def stats(self) -> CacheStats:
         """Return the operation counts since the cache was created, and its current size."""
         store = self._store
@@ -526,16 +668,11 @@ class LocalCache(Cache[V]):
             expired=store.expired,
             entries=len(store.entries),
             bytes=store.size_bytes,
+            unstorable=self._unusable.unstorable,
         )
 
-    def _reopen(self) -> None:
-        with self.flights.lock:
-            if self.flights.is_closed:
-                self.flights.outdate_all()  # A load may outlive its cancellation.
-                self._closed = self.flights.is_closed = False
-
     async def close(self) -> None:
-        """Cancel loads and discard all entries. Idempotent. Later calls raise `ClosedError`."""
+        """Cancel loads, and discard entries, locks and topics. Idempotent."""
         with self._lock:
             if not self._closed:
                 self._store.clear(self._monotonic())
@@ -543,7 +680,7 @@ class LocalCache(Cache[V]):
             if self._timer is not None and self._timer_loop in (None, asyncio._get_running_loop()):
                 self._timer.cancel()
             self._timer = None
-        await self.flights.close()
+        await super().close()
 
 
 def _deep_copy(value: V) -> V:
@@ -557,7 +694,7 @@ def _deep_copy(value: V) -> V:
 
 def _round_trip(serializer: Serializer | None) -> Callable[[Any], Any]:  # Any: of every type
     """Return a function that encodes and decodes a value."""
-    from cache.values import ValueCodec  # noqa: PLC0415  # heavy
+    from cache.values import ValueCodec
 
     codec = ValueCodec(serializer, "local")
 

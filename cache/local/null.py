@@ -4,39 +4,44 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 from cache.cached_factory import is_counted
+from cache.clock import SystemClock
 from cache.durations import DEFAULT, Default, parse_ttl
-from cache.errors import ClosedError
-from cache.flights import Factory, Flight, Loaded, SingleFlight
-from cache.interface import Cache, CacheEntry, CacheStats, V
-from cache.keys import K, Key, Ttl, add_whole, check_keys, check_plain_key, check_tags
+from cache.features.entries.numbers import add, check_numbers
+from cache.flights import Factory, Flight, Loaded
+from cache.interface import CacheEntry, CacheStats, Conditions, V
+from cache.keys import K, Key, Ttl, check_keys, check_plain_key, check_tags
+from cache.local.base import InProcessCache
+
+if TYPE_CHECKING:
+    from cache.features.events import EntryEvents
+
+# ruff: noqa: PLC0415  (a cache that only gets and sets loads no feature, and no SQLite)
+# Any: in this module, the arguments and results that `Cache` describes.
 
 D = TypeVar("D")
 
 
-class NullCache(Cache[V]):
+class NullCache(InProcessCache[V]):
     """A cache in which every key is always absent.
 
     It counts and discards writes. It validates keys and times to live, so that code which works here works
-    with other caches. Concurrent callers of `get_or_set` still share one load.
+    with other caches. Concurrent callers of `get_or_set` still share one load. Locks and topics work
+    as in a `LocalCache`.
     """
 
     def __init__(self) -> None:
-        self.copies_values = False
-        self.flights: SingleFlight[V] = SingleFlight()
-        self.flights.survive_forks()
+        super().__init__(SystemClock())
         self._misses = 0
         self._sets = 0
-        self._closed = False
 
     def __repr__(self) -> str:
         return f"<NullCache {'closed' if self._closed else 'open'}>"
 
     def _check(self, key: Key, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()) -> None:
-        if self._closed:
-            raise ClosedError("this cache was closed")
+        self._check_open()
         check_plain_key(key)
         check_tags(tags)
         if not isinstance(ttl, Default):
@@ -73,11 +78,38 @@ class NullCache(Cache[V]):
         return None
 
     async def set(
-        self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
+        self,
+        key: Key,
+        value: V,
+        *,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        **conditions: Unpack[Conditions],
     ) -> bool:
-        """Discard `value` and return True."""
+        """Discard `value`, and return whether the condition holds for an absent key."""
+        if conditions.get("if_present") or conditions.get("if_version") is not None:
+            return await self.replace(key, value, ttl=ttl, tags=tags)
         await self.set_many({key: value}, ttl=ttl, tags=tags)
         return True
+
+    async def compare_and_set(self, key: Key, expected: V, value: V, **options: Any) -> bool:
+        """Return False."""
+        return await self.set(key, value, if_present=True, **options)
+
+    async def get_and_set(self, key: Key, value: V, **options: Any) -> None:
+        """Discard `value` and return None."""
+        await self.set(key, value, **options)
+
+    async def execute(self, key: Key, function: str, *arguments: Any) -> Any:
+        """Run an entry processor on an absent key, and discard its change."""
+        from cache.local.entry import LocalEntry
+
+        def expires_at(ttl: Ttl) -> float:
+            return math.inf if isinstance(ttl, Default) else parse_ttl(ttl) or math.inf
+
+        self._check(key)
+        entry = LocalEntry(key, None, 0.0, expires_at, lambda value: value)
+        return self._processors().named(function)(entry, *arguments)
 
     async def add(
         self, key: Key, value: V, *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
@@ -116,15 +148,14 @@ class NullCache(Cache[V]):
         self._check(key)
         return False
 
-    async def incr(
-        self, key: Key, delta: int = 1, *, initial: int | None = 0, ttl: Ttl = DEFAULT
-    ) -> int:
+    async def incr(self, key: Key, delta: Any = 1, *, initial: Any = 0, ttl: Ttl = DEFAULT) -> Any:
         """Return `initial + delta`."""
         self._check(key, ttl)
         if initial is None:
             raise KeyError(key)
         self._sets += 1
-        return add_whole(initial, delta)
+        delta, initial = check_numbers(delta, initial)
+        return add(initial, delta, initial)
 
     async def get_or_set(
         self,
@@ -167,19 +198,36 @@ class NullCache(Cache[V]):
             self.flights.outdate(check_plain_key(key))
         return 0
 
-    async def scan(self, prefix: str = "") -> AsyncIterator[Key]:
+    async def scan(self, prefix: str = "", *, match: str | None = None) -> AsyncIterator[Key]:
         """Yield nothing."""
         self._check(prefix)
         nothing: tuple[Key, ...] = ()
         for key in nothing:
             yield key
 
+    async def items(
+        self, prefix: str = "", *, match: str | None = None
+    ) -> AsyncIterator[tuple[Key, V]]:
+        """Yield nothing."""
+        self._check(prefix)
+        nothing: tuple[tuple[Key, V], ...] = ()
+        for item in nothing:
+            yield item
+
+    def events(self, **options: Any) -> EntryEvents:
+        """Return a stream without events."""
+        from cache.local.changes import ChangeLog, LocalEvents
+
+        return LocalEvents(
+            ChangeLog(), self._lock, self._check_open, lambda value: value, **options
+        )
+
     async def size(self) -> int:
         """Return 0."""
         self._check("")
         return 0
 
-    async def clear(self) -> int:
+    async def clear(self, *, delete_rows: bool = False) -> int:
         """Return 0."""
         self._check("")
         self.flights.outdate_all()
@@ -194,9 +242,6 @@ class NullCache(Cache[V]):
     def _allows_local_keys(self) -> bool:
         return True
 
-    def _outdate_loads(self, prefix: str) -> None:
-        self.flights.outdate_all(prefix)
-
     def stats(self) -> CacheStats:
         """Return the counts of misses and discarded writes."""
         return CacheStats(
@@ -209,14 +254,3 @@ class NullCache(Cache[V]):
             entries=0,
             bytes=0,
         )
-
-    def _reopen(self) -> None:
-        with self.flights.lock:
-            if self.flights.is_closed:
-                self.flights.outdate_all()  # A load may outlive its cancellation.
-                self._closed = self.flights.is_closed = False
-
-    async def close(self) -> None:
-        """Cancel running loads. Idempotent."""
-        self._closed = True
-        await self.flights.close()

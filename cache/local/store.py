@@ -20,11 +20,16 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from random import Random
-from typing import Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from cache.codec import encode_key
+from cache.errors import CodecError
 from cache.keys import Key
 from cache.local.eviction import Entry, Policy
+
+if TYPE_CHECKING:
+    from cache.features.events import EventKind
+    from cache.local.changes import ChangeLog
 
 V = TypeVar("V")
 
@@ -34,6 +39,10 @@ SHARED_WEIGHTS_MAX: Final = 1024
 """Maximum distinct weights whose `int` object entries share. Sharing saves 32 bytes per entry."""
 STALE_MIN: Final = 1024
 """Number of outdated slots in the wheel up to which it is never rebuilt."""
+
+
+class TooLargeError(CodecError):
+    """An entry alone would exceed `max_bytes`."""
 
 
 def key_bytes(key: Key) -> int:
@@ -104,8 +113,11 @@ class Store(Generic[V]):
         "_tagged",
         "_tags",
         "_used_at",
+        "_version",
+        "_versions",
         "_weigh",
         "_wheel",
+        "changes",
         "deletes",
         "entries",
         "evictions",
@@ -138,6 +150,9 @@ class Store(Generic[V]):
         self._deadline = (-math.inf, math.inf, math.inf)  # (now, ttl, their sum) of the last call
         self.hits = self.misses = self.sets = self.deletes = self.evictions = self.expired = 0
         self.entries: dict[Key, Entry[V]] = policy.entries
+        self.changes: ChangeLog | None = None
+        """Receives every change, from the first call of `Cache.events` on."""
+        self._version = 0
         self._reset()
 
     def _reset(self) -> None:
@@ -146,6 +161,7 @@ class Store(Generic[V]):
         self._wheel = Wheel()
         self._tags: dict[Key, tuple[str, ...]] = {}  # Tags by key, for keys that have any.
         self._tagged: dict[str, dict[Key, None]] = {}  # Keys by tag.
+        self._versions: dict[Key, int] = {}  # only those that a caller has asked for
         self._used_at: dict[Key, float] = {}  # only with max_idle
         self._armed: dict[Key, int] = {}  # only with max_idle: each key's current bucket
 
@@ -176,6 +192,12 @@ class Store(Generic[V]):
         entry = self.peek(key, now)
         return None if entry is None else self._ends_at(key, entry)
 
+    def version(self, key: Key) -> int:
+        """Return a number for a present key, which it has until its next change, and never again."""
+        if key not in self._versions:
+            self._version = self._versions[key] = self._version + 1
+        return self._versions[key]
+
     def _ends_at(self, key: Key, entry: Entry[V]) -> float:
         if self._max_idle is None:
             return entry[1]
@@ -197,6 +219,18 @@ class Store(Generic[V]):
         """Return the fewest seconds that the jitter and `max_idle` leave of `ttl`."""
         return min(ttl * (1 - self._jitter), self._max_idle or math.inf)
 
+    def check_size(self, key: Key, value: V) -> None:
+        """Raise `TooLargeError` if `put` would."""
+        if self._max_bytes != math.inf:
+            self._check_weight(key, key_bytes(key) + self._weigh(value))
+
+    def _check_weight(self, key: Key, weight: int) -> None:
+        if weight > self._max_bytes:
+            raise TooLargeError(
+                f"key {key!r:.200}: an entry of {weight} bytes is over max_bytes={self._max_bytes};"
+                " store a smaller value, or raise the limit"
+            )
+
     def put(
         self,
         key: Key,
@@ -207,22 +241,19 @@ class Store(Generic[V]):
         tags: tuple[str, ...] = (),
         value_bytes: int | None = None,
     ) -> None:
-        """Store a value and evict keys as needed. A value larger than `max_bytes` is discarded.
+        """Store a value and evict keys as needed.
 
         Raises:
-            CodecError: the key cannot be encoded, see `key_bytes`.
+            CodecError: the key cannot be encoded, see `key_bytes`; or the entry is over `max_bytes`.
         """
         weight = key_bytes(key) + (self._weigh(value) if value_bytes is None else value_bytes)
+        if weight > self._max_bytes:
+            self._check_weight(key, weight)
         entries = self.entries
         old = entries.get(key)
         if old is not None and (old[1] <= now or self._max_idle is not None):
             old = self.peek(key, now)
         self.sets += 1
-        if weight > self._max_bytes:
-            if old is not None:
-                self._remove(key, old)
-            self.evictions += 1
-            return
         shared = self._shared_weights.get(weight) or self._shared(weight)
         if old is None:
             entries[key] = (value, expires_at, shared, 0, False)
@@ -232,12 +263,19 @@ class Store(Generic[V]):
             entries[key] = (value, expires_at, shared, old[3], old[4])
             self.size_bytes += weight - old[2]
             self._policy.record(key)
+        if self._versions or self.changes:
+            self._changed("created" if old is None else "updated", key, entries[key])
         if tags or self._tags:
             self._tag(key, tags)
         if expires_at != math.inf or self._max_idle is not None:
             self._arm(key, expires_at, None if old is None else old[1], now)
         if len(entries) > self._max_entries or self.size_bytes > self._max_bytes:
             self._evict()
+
+    def _changed(self, kind: EventKind, key: Key, entry: Entry[V]) -> None:
+        self._versions.pop(key, None)
+        if self.changes:
+            self.changes.append(kind, key, entry[0], entry[2])
 
     def _shared(self, weight: int) -> int:
         if len(self._shared_weights) < SHARED_WEIGHTS_MAX:
@@ -247,7 +285,7 @@ class Store(Generic[V]):
     def _evict(self) -> None:
         while len(self.entries) > self._max_entries or self.size_bytes > self._max_bytes:
             key = self._policy.evict()
-            self._drop(key, self.entries[key])
+            self._drop(key, self.entries[key], "evicted")
             self.evictions += 1
 
     def touch(self, key: Key, *, expires_at: float, now: float) -> bool:
@@ -257,6 +295,8 @@ class Store(Generic[V]):
             return False
         self.entries[key] = (entry[0], expires_at, *entry[2:])
         self._arm(key, expires_at, entry[1], now)
+        if expires_at != entry[1]:
+            self._changed("updated", key, entry)
         return True
 
     def _tag(self, key: Key, tags: tuple[str, ...]) -> None:
@@ -279,11 +319,11 @@ class Store(Generic[V]):
         """Return the keys that have `tag`, including expired ones."""
         return tuple(self._tagged.get(tag, ()))
 
-    def delete(self, key: Key, now: float) -> Entry[V] | None:
+    def delete(self, key: Key, now: float, kind: EventKind = "removed") -> Entry[V] | None:
         """Remove a key and return its entry, or None."""
         entry = self.peek(key, now)
         if entry is not None:
-            self._remove(key, entry)
+            self._remove(key, entry, kind)
             self.deletes += 1
         return entry
 
@@ -292,18 +332,20 @@ class Store(Generic[V]):
         self.purge(now)
         count = len(self.entries)
         self.deletes += count
+        for key, entry in tuple(self.entries.items()) if self.changes else ():
+            self._changed("removed", key, entry)
         self._reset()
         return count
 
     def _expire(self, key: Key, entry: Entry[V]) -> None:
-        self._remove(key, entry)
+        self._remove(key, entry, "expired")
         self.expired += 1
 
-    def _remove(self, key: Key, entry: Entry[V]) -> None:
+    def _remove(self, key: Key, entry: Entry[V], kind: EventKind) -> None:
         self._policy.removed(key)
-        self._drop(key, entry)
+        self._drop(key, entry, kind)
 
-    def _drop(self, key: Key, entry: Entry[V]) -> None:
+    def _drop(self, key: Key, entry: Entry[V], kind: EventKind) -> None:
         del self.entries[key]
         self.size_bytes -= entry[2]
         if self._tags:
@@ -311,6 +353,8 @@ class Store(Generic[V]):
         if self._max_idle is not None:
             del self._used_at[key]
             del self._armed[key]
+        if self._versions or self.changes:
+            self._changed(kind, key, entry)
 
     # -- expiry ------------------------------------------------------------------------------
 

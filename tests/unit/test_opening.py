@@ -50,8 +50,8 @@ async def test_options_of_a_local_cache_are_its_arguments() -> None:
         assert pytest.approx(300, abs=20) == await opened.ttl("c")
         assert 2 == await opened.size()
         assert value is not await opened.get("c")
-        await opened.set("large", "x" * 2000)
-        assert not await opened.exists("large")
+        with pytest.raises(cache.CodecError, match="max_bytes=1024"):
+            await opened.set("large", "x" * 2000)
 
 
 async def test_keywords_win_over_the_url() -> None:

@@ -287,7 +287,7 @@ def test_the_caller_does_not_free_a_finished_scan(monkeypatch: pytest.MonkeyPatc
     async def keys() -> AsyncIterator[str]:
         yield "a"
 
-    def scan(_prefix: str) -> AsyncIterator[str]:
+    def scan(_prefix: str, match: None) -> AsyncIterator[str]:
         iterator = keys()
         weakref.finalize(iterator, lambda: freed_on_loop.append(loop_thread().is_current))
         return iterator
@@ -691,10 +691,8 @@ def test_a_consistent_lock_that_was_lost_is_told_at_the_end(cluster: SyncCache[A
             raise ZeroDivisionError
 
 
-def test_a_cache_of_one_process_has_no_locks(local: SyncCache[Any]) -> None:
+def test_a_cache_of_one_process_has_no_consistent_locks(local: SyncCache[Any]) -> None:
     """It says what has."""
-    with pytest.raises(ConfigError, match=r"LocalCache has no locks.*threading\.Lock"):
-        local.lock("k").__enter__()
     with pytest.raises(ConfigError, match=r"LocalCache has no node.*cluster://.*data=false"):
         local.consistent_lock("k").__enter__()
 
@@ -1045,16 +1043,15 @@ def test_a_call_blocks_another_loop_if_allowed() -> None:
 @pytest.mark.parametrize(
     "url",
     [
-        "cluster://siblings/shop/other?directory={folder}&join_timeout=1",
         "cluster://127.0.0.1:0/other?preset=local&peers={address}&join_timeout=1",
         "client://{address}/other?operation_timeout=1",
     ],
 )
-async def test_a_call_never_blocks_a_member_of_its_own_cluster(url: str, tmp_path: Path) -> None:
+async def test_a_call_never_blocks_a_member_of_its_own_cluster(url: str) -> None:
     """The call would wait for that member, as slowapi's does beside `cache.open` of its URL."""
-    async with open_cache(f"cluster://siblings/shop?directory={tmp_path}") as shop:
+    async with open_cache(URLS["cluster"]) as shop:
         assert isinstance(shop, ClusterCache)
-        url = url.format(folder=tmp_path, address=shop.node.address)
+        url = url.format(address=shop.node.address)
         allowed = SyncCache.open(url, blocking="allow")
 
         with pytest.raises(WrongLoopError, match="member of the same cluster"):

@@ -10,6 +10,7 @@ from cache.cluster.environment import Environment
 from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import OpenedCache
 from cache.durations import DEFAULT
+from cache.errors import ConfigError
 from cache.keys import Ttl
 from cache.serializers import Serializer
 
@@ -46,6 +47,11 @@ class ClientCache(OpenedCache[V, ClusterClient]):
 
     def _where(self) -> str:
         return ", ".join(self._seeds) or repr(self.config.discovery)
+
+    def _lacks(self, feature: str) -> ConfigError:
+        return ConfigError(
+            f"a client:// cache has no {feature}; join as a lite member, with data=false in a cluster:// URL"
+        )
 
     @property
     def client(self) -> ClusterClient:

@@ -188,6 +188,8 @@ class ClearEntries(WireMessage, frozen=True, tag=72):
     finished_below: Operation = 0
     prefix: bytes = b""
     """If not empty, only text and bytes keys that begin with it are deleted."""
+    deletes_rows: bool = False
+    """Whether the keys also lose their rows in the map's store."""
 
 
 class Counted(WireMessage, frozen=True, tag=73):

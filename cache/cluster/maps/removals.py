@@ -156,10 +156,11 @@ class Removals:
         starts, has_store = key_starts(message.prefix), message.map in self._stores.writing
         with self._attempt(message.operation) as attempt:
             for ownership in self._admitted(message, attempt):
-                self._stores.held.release_queue(ownership, message.map, starts)
+                if message.deletes_rows:
+                    self._stores.held.release_queue(ownership, message.map, starts)
                 self._stores.queue_intents(message.map, ownership)
                 self._leases.outdate_map(ownership.partition, message.map, starts)
-                if has_store and self._has_steps(ownership, message):
+                if has_store and message.deletes_rows and self._has_steps(ownership, message):
                     try:
                         attempt.count += await self._remove_in_steps(
                             ownership, message, attempt, deadline
@@ -337,7 +338,7 @@ class Removals:
     ) -> None:
         done, left, removed, _ = removal
         gone = self._replication.tombstones(message.map, left)
-        if isinstance(message, ClearEntries):  # Invalidation does not delete from the store.
+        if isinstance(message, ClearEntries) and message.deletes_rows:
             # A write-through owner also queues the deletes when it finishes a write-behind owner's `clear`.
             if message.map in self._stores.writing:
                 gone = [change for one in gone for change in (one, queued(*one))]

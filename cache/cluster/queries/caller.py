@@ -181,19 +181,21 @@ class AllKeysOperations(Generic[V]):
         """Return the number of keys: a sum over members, not a snapshot at one instant."""
         return await self._fan_out.count(lambda owned: CountEntries(self._name, owned), "size")
 
-    async def clear(self) -> int:
+    async def clear(self, *, delete_rows: bool = False) -> int:
         """Remove every key that is present now; return how many. Later writes stay, and so do locks.
+
+        The keys keep their rows in the map's store, unless `delete_rows` is True.
 
         Raises:
             IndeterminateError: some keys may remain, for example in the dump of a host that has not started.
         """
-        return await self._clear_prefix("")
+        return await self._clear_prefix("", delete_rows=delete_rows)
 
-    async def _clear_prefix(self, prefix: str) -> int:
+    async def _clear_prefix(self, prefix: str, *, delete_rows: bool = False) -> int:
         self._flights.outdate_all(prefix)
         count = await self._fan_out.remove(
             lambda owned, operation, finished_below: ClearEntries(
-                self._name, owned, operation, finished_below, prefix.encode()
+                self._name, owned, operation, finished_below, prefix.encode(), delete_rows
             ),
             "clear",
         )

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from cache.durations import Default
 from cache.errors import ConfigError
-from cache.features.entries.operations import Condition
 from cache.keys import Ttl
+
+if TYPE_CHECKING:  # A `LocalCache` uses this module, and must not load the store.
+    from cache.features.entries.operations import Condition
 
 
 def condition_of(

@@ -9,8 +9,9 @@ from typing import Any, Final
 
 from cache.codec import decode_key
 from cache.durations import DEFAULT
-from cache.errors import CacheError, WrongTypeError
+from cache.errors import CacheError
 from cache.features.drivers import is_blocking
+from cache.features.entries.numbers import check_numbers
 from cache.features.entries.operations import (
     Condition,
     Edit,
@@ -28,7 +29,6 @@ from cache.features.entries.reads import Reads
 from cache.features.handle import raise_failed
 from cache.interface import V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
-from cache.msgpack_extensions import without_numpy
 
 BATCH: Final = 256
 BATCH_BYTES: Final = 1 << 20
@@ -184,8 +184,7 @@ class Writes(Reads[V]):
             WrongTypeError: the key holds another type, or the sum would overflow 64 bits.
         """
         if type(delta) is not int or type(initial) is not int:
-            delta = _number("delta", delta)
-            initial = None if initial is None else _number("initial", initial)
+            delta, initial = check_numbers(delta, initial)
         total = await self._edit(Increment(self._at(key), delta, initial, self._seconds(ttl)))
         if total is None:
             raise KeyError(key)
@@ -248,9 +247,3 @@ class Writes(Reads[V]):
                 del sizes[part]
                 yield open_.pop(part)
         yield from open_.values()
-
-
-def _number(name: str, given: object) -> float:
-    if not isinstance(number := without_numpy(given), (int, float)):
-        raise WrongTypeError(f"{name}={given!r:.80}: incr needs an int or a float")
-    return int(number) if isinstance(number, int) else float(number)

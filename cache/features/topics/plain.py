@@ -139,9 +139,8 @@ class Subscribe(Operation[bytes], frozen=True):
 
     def apply(self, rows: Rows, now: float) -> bytes:
         key = self.at[1]
-        if (
-            self.id[0] == 0
-        ):  # Now and then, because nobody may publish to a dead process's topics again.
+        # Now and then, because nobody may publish to a dead process's topics again.
+        if self.id[0] == 0:
             _tidy(rows, b"", now)
         listener = Listener(self.name, rows.caller, self.queue_max, self.queue_bytes_max)
         rows.records.put(LISTENERS, key + self.id, encode(listener))
@@ -218,6 +217,7 @@ class Subscription(Stream[TopicMessage]):
     ) -> None:
         check_counts(queue_max=queue_max, queue_bytes_max=queue_bytes_max)
         super().__init__(backend, [at])
+        self._backend = backend
         self._subscribe = Subscribe(at, self._id, name, int(queue_max), int(queue_bytes_max))
         self.missed = 0
         """Total number of messages dropped because the queue was full."""

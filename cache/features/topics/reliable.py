@@ -76,6 +76,7 @@ class ReliableSubscription(Stream[ReliableMessage]):
 
     def __init__(self, backend: Backend, at: At, after: bytes | None) -> None:
         super().__init__(backend, [at])
+        self._backend = backend
         self._topic = at[1].decode()
         self._read = after
 

@@ -71,7 +71,8 @@ async def test_open_it_costs_nothing() -> None:
         assert all(getattr(cache, name) == getattr(opened, name) for name in BOUND)
     assert cache.get.__func__ is ClusterCache.get  # type: ignore[attr-defined]  # a method has it
     awaited = {name for name in dir(Cache) if not name.startswith("_")}
-    assert awaited - {"cached", "namespace", "stats", "close"} | {
+    handles = {"events", "lock", "topic", "topics", "topic_counts", "register_processor"}
+    assert awaited - handles - {"cached", "namespace", "stats", "close"} | {
         "_drop_cached",
         "_invalidate_cached",
         "_peek",

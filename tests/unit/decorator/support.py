@@ -67,6 +67,8 @@ class FlakyCache(LocalCache[Any]):
         await self._answer()
         return LocalCache.get_entry_nowait(self, key)
 
+    _peek_entry = get_entry
+
     async def _peek_again(self, key: Key, default: object) -> object:
         await self._answer()
         return await super()._peek_again(key, default)

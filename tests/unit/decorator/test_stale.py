@@ -435,6 +435,8 @@ async def test_a_reload_uses_the_arguments_that_made_its_key(here: World, read_w
                 ids.append(100)
             return LocalCache.get_entry_nowait(self, key)
 
+        _peek_entry = get_entry
+
     async with Remote(clock=here.clock) as remote:
 
         @cached(remote, ttl="1m", stale="1h")

@@ -78,7 +78,8 @@ async def test_get_entry_nowait_is_get_entry(copy: bool, key: Key) -> None:
         await clock.advance(5)
         cache.get_nowait("a turn begins")
 
-        assert CacheEntry("v", 3.0) == cache.get_entry_nowait(key) == await cache.get_entry(key)
+        assert CacheEntry("v", 3.0) == cache.get_entry_nowait(key)
+        assert (await cache.get_entry(key))[:2] == ("v", 3.0)
         assert cache.stats().hits == 2
         await clock.advance(3)
         assert cache.get_entry_nowait(key) is None
@@ -91,7 +92,7 @@ async def test_a_look_at_an_entry_is_a_use_of_it() -> None:
         await cache.set("k", "v")
         await clock.advance(4)
 
-        assert CacheEntry("v", 6.0) == await cache.get_entry("k")
+        assert (await cache.get_entry("k"))[:2] == ("v", 6.0)
         assert await cache.ttl("k") == 10
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -69,16 +70,16 @@ def test_a_value_weighs_what_it_did_when_it_was_stored() -> None:
     assert store.size_bytes == 13
 
 
-def test_a_value_over_the_limit_alone_is_not_kept() -> None:
-    """And takes the old value with it: that would be a lie now. Others stay."""
+def test_a_value_over_the_limit_alone_is_refused() -> None:
     store = make(max_bytes=20)
     put(store, "a")
     put(store, "b")
 
-    store.put("a", "v", expires_at=math.inf, now=0.0, value_bytes=20)
+    with pytest.raises(CodecError, match="max_bytes=20"):
+        store.put("a", "v", expires_at=math.inf, now=0.0, value_bytes=20)
 
-    assert list(store.entries) == ["b"]
-    assert (store.size_bytes, store.evictions) == (2, 1)
+    assert list(store.entries) == ["a", "b"]
+    assert (store.size_bytes, store.evictions) == (4, 0)
 
 
 def test_the_limit_in_bytes_is_exact() -> None:
@@ -266,12 +267,13 @@ def test_a_bounded_lru_store_is_its_twin(
     store: Store[object] = Store(Lru(), rng=Random(0), max_entries=max_entries, max_bytes=max_bytes)
     twin: list[tuple[int, int]] = []
     for name, key, size in steps:
+        if name == "put" and size + 1 > max_bytes:
+            continue
         held = [entry for entry in twin if entry[0] == key]
         twin = [entry for entry in twin if entry[0] != key]
         if name == "put":
             store.put(key, None, expires_at=math.inf, now=0.0, value_bytes=size)
-            if size + 1 <= max_bytes:
-                twin.append((key, size + 1))
+            twin.append((key, size + 1))
         elif name == "get":
             assert bool(held) == (store.get(key, 0.0) is not None)
             twin += held
@@ -293,8 +295,9 @@ def test_bounds_hold_and_counts_add_up(
     store, last = make(policy, max_entries=max_entries, max_bytes=max_bytes), dict[Key, object]()
     for number, (name, key, size) in enumerate(steps):
         if name == "put":
-            store.put(key, number, expires_at=math.inf, now=0.0, value_bytes=size)
-            last[key] = number
+            with suppress(CodecError):
+                store.put(key, number, expires_at=math.inf, now=0.0, value_bytes=size)
+                last[key] = number
         elif name == "get":
             entry = store.get(key, 0.0)
             assert entry is None or entry[0] == last[key]
