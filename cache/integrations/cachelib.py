@@ -9,7 +9,7 @@ from typing import Any  # cachelib stores values of every type.
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
-from cache.integrations.stored import add, incr, pack, read, read_many, store
+from cache.integrations.stored import add, incr, pack, read, read_many, store, store_many
 from cache.sync import SyncCache
 
 Timeout = int | timedelta | None
@@ -48,13 +48,17 @@ class Cache(BaseCache):
         return self._cache.exists(f"{key}")
 
     def set(self, key: object, value: object, timeout: Timeout = None) -> bool:
-        return bool(self.set_many({key: value}, timeout))
+        if (packed := pack(value, self.serializer.dumps)) is not None:
+            store(self._cache, f"{key}", packed, self._ttl(timeout))
+        return packed is not None
 
     def set_many(self, mapping: dict[Any, Any], timeout: Timeout = None) -> list[Any]:
         # A serializer reports a failure by returning None.
         packed = {key: pack(value, self.serializer.dumps) for key, value in mapping.items()}
         items = {key: value for key, value in packed.items() if value is not None}
-        store(self._cache, {f"{key}": value for key, value in items.items()}, self._ttl(timeout))
+        store_many(
+            self._cache, {f"{key}": value for key, value in items.items()}, self._ttl(timeout)
+        )
         return list(items)
 
     def add(self, key: object, value: object, timeout: Timeout = None) -> bool:

@@ -10,7 +10,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from cache.errors import ConfigError
-from cache.integrations.stored import add, incr, pack, read, read_many, store
+from cache.integrations.stored import add, incr, pack, read, read_many, store, store_many
 from cache.sync import SyncCache
 
 Version = int | None
@@ -51,14 +51,15 @@ class Cache(BaseCache):
     def set(
         self, key: str, value: object, timeout: Any = DEFAULT_TIMEOUT, version: Version = None
     ) -> None:
-        self.set_many({key: value}, timeout, version)
+        name, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
+        store(self._cache, name, pack(value, pickle.dumps), ttl)
 
     def set_many(
         self, data: Mapping[str, object], timeout: Any = DEFAULT_TIMEOUT, version: Version = None
     ) -> list[str]:
         name = self.make_and_validate_key
         items = {name(key, version): pack(value, pickle.dumps) for key, value in data.items()}
-        store(self._cache, items, self._ttl(timeout))
+        store_many(self._cache, items, self._ttl(timeout))
         return []
 
     def add(

@@ -20,7 +20,7 @@ from cache.sync import SyncCache, SyncLock
 
 
 class Backend(BytesBackend):
-    """Stores a region's values. In a cluster, one caller at a time creates the value of a key.
+    """Stores a region's values. If the cache has locks, one caller at a time creates the value of a key.
 
     The arguments are `url`, and `lease`: the seconds for which the lock of a dead creator stays (10).
     """
@@ -31,7 +31,7 @@ class Backend(BytesBackend):
                 "the argument url is missing; give one such as cluster://siblings/shop"
             )
         self._cache = SyncCache.shared(arguments["url"], blocking="allow").namespace("dogpile")
-        self._has_locks = arguments["url"].lower().startswith(("cluster:", "client:"))
+        self._has_locks = self._cache.cache._has_locks()
         self._lease = float(arguments.get("lease", 10.0))
         self.deserializer = _unpickle
 

@@ -22,7 +22,9 @@ def pack(value: object, dumps: Callable[[Any], bytes | None]) -> int | bytes | N
 
 def read(cache: SyncCache, key: str, loads: Callable[[bytes], Any], default: object = None) -> Any:
     """Return a value that `pack` serialized, or `default` if it is absent or unreadable."""
-    value = _unpack(cache, key, cache.get(key, ABSENT), loads)
+    value = cache.get(key, ABSENT)
+    if value is not ABSENT:
+        value = _unpack(cache, key, value, loads)
     return default if value is ABSENT else value
 
 
@@ -57,12 +59,18 @@ def unusable_pickles() -> Unusable:
     return Unusable("integrations")
 
 
-def store(cache: SyncCache, items: Mapping[str, object], ttl: float | None) -> None:
-    """Store items, or remove their keys if `ttl` is not positive."""
+def store(cache: SyncCache, key: str, value: object, ttl: float | None) -> None:
+    """Store a value, or remove its key if `ttl` is not positive."""
+    if ttl is not None and ttl <= 0:
+        cache.delete(key)
+    else:
+        cache.set(key, value, ttl=ttl)
+
+
+def store_many(cache: SyncCache, items: Mapping[str, object], ttl: float | None) -> None:
+    """Like `store`, for many keys."""
     if ttl is not None and ttl <= 0:
         cache.delete_many(items)
-    elif len(items) == 1:
-        cache.set(*next(iter(items.items())), ttl=ttl)
     else:
         cache.set_many(items, ttl=ttl)
 
@@ -77,7 +85,7 @@ def add(cache: SyncCache, key: str, value: object, ttl: float | None) -> bool:
 def incr(cache: SyncCache, key: str, delta: int, **options: Any) -> int:
     """Add to an integer that `pack` left as it is. To the key's owner, all other values are bytes."""
     try:
-        return cache.incr(key, delta, **options)
+        return int(cache.incr(key, delta, **options))
     except WrongTypeError:
         raise WrongTypeError(
             f"key {key!r}: the value and the sum must be 64-bit integers, not a float or another "

@@ -1,4 +1,4 @@
-"""The suites of frameworks run against `cache.integrations`, in a cluster of two processes.
+"""The suites of frameworks run against `cache.integrations`, on the store of a host, and in a cluster.
 
 With `COMPARE_WITH_REDIS=1`, they also run against each framework's own Redis backend.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -76,16 +77,23 @@ def on_cluster(project: str) -> Outcomes:
         return run_suite(project, f"{URL}&peers={member.cache.node.address}")
 
 
+def on_host(project: str) -> Outcomes:
+    with tempfile.TemporaryDirectory() as folder:
+        return run_suite(project, f"cluster://siblings/suite?directory={folder}")
+
+
 def on_redis(project: str) -> Outcomes:
     with closing(RedisServer()) as server:
         return run_suite(project, server.url)
 
 
-@pytest.mark.parametrize("target", ["cluster", "redis"][: 1 + ("COMPARE_WITH_REDIS" in os.environ)])
+TARGETS: Final = {"host": on_host, "cluster": on_cluster, "redis": on_redis}
+
+
+@pytest.mark.parametrize("target", list(TARGETS)[: 2 + ("COMPARE_WITH_REDIS" in os.environ)])
 def test_the_backends_pass_the_suites_of_their_frameworks(target: str) -> None:
     with ThreadPoolExecutor(len(SUITES)) as pool:  # The suites sleep most of the time.
-        run = on_cluster if target == "cluster" else on_redis
-        found = dict(zip(SUITES, pool.map(run, SUITES), strict=True))
+        found = dict(zip(SUITES, pool.map(TARGETS[target], SUITES), strict=True))
     print(*(f"{name} on {target}: {outcomes}" for name, outcomes in found.items()), sep="\n")  # noqa: T201
 
     for project, outcomes in found.items():
