@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
+from cache import Pipeline
 from cache.durations import DEFAULT
 from cache.flights import Factory
 from cache.interface import Cache, CacheEntry, CacheStats
@@ -139,3 +140,43 @@ class Awaited(Cache[Any]):  # Any: as everywhere in the contract
 
     async def close(self) -> None:
         await self._call(self.sync.close)
+
+
+class InThreads:
+    """Gives a `SyncCache`, or any handle from it, the methods of its async twin. Threads do the calls."""
+
+    HANDLES = frozenset({"namespace", "lock", "topic", "topics", "subscribe", "events", "pipeline"})
+    ITERATORS = frozenset({"scan", "items", "find"})
+    PLAIN = frozenset({"register_processor", "topic_counts", "stats"})
+
+    def __init__(self, blocking):
+        self.blocking = blocking
+
+    def __getattr__(self, name):
+        found = getattr(self.blocking, name)
+        if not callable(found) or isinstance(self.blocking, Pipeline):
+            return found
+
+        def call(*args, **kwargs):
+            if name not in self.HANDLES | self.ITERATORS | self.PLAIN:
+                return asyncio.to_thread(found, *args, **kwargs)
+            with ThreadPoolExecutor(1) as thread:  # An event loop runs in the current thread.
+                result = thread.submit(found, *args, **kwargs).result()
+            return result if name in self.PLAIN else InThreads(result)
+
+        return call
+
+    async def __aenter__(self):
+        entered = await asyncio.to_thread(self.blocking.__enter__)
+        return self if entered is self.blocking else entered
+
+    async def __aexit__(self, *outcome):
+        await asyncio.to_thread(self.blocking.__exit__, *outcome)
+
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        if (item := await asyncio.to_thread(next, self.blocking, self)) is self:
+            raise StopAsyncIteration
+        return item
