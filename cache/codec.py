@@ -13,6 +13,8 @@ from collections.abc import Set as AbstractSet
 from typing import Final, TypeVar, cast
 
 import msgpack
+from msgspec import DecodeError
+from msgspec.msgpack import Decoder
 
 from cache.errors import CodecError, WrongTypeError
 from cache.msgpack_extensions import pack, unpack, without_numpy
@@ -21,7 +23,7 @@ from cache.native.choice import twin
 K = TypeVar("K")
 
 RAW: Final = b"\x00"
-RAW_TAG: Final = 0
+RAW_TAG, PACKED_TAG = 0, 1
 PACKED: Final = b"\x01"
 TAGGED: Final = b"\x02"
 SERIALIZED: Final = b"\x03"
@@ -29,6 +31,16 @@ EXTENDED: Final = b"\x04"
 TAGS_LENGTH_BYTES: Final = 2
 DEPTH_MAX: Final = 100
 """Maximum nesting of lists and maps that is searched to explain an encoding error."""
+
+PACKER_BYTES_MAX: Final = 256 << 10
+"""A packer keeps its buffer, so one that has written more is not used again."""
+
+_packers: Final[list[msgpack.Packer]] = []
+"""Idle packers. Making one takes longer than packing a small value."""
+
+_unpack_plain: Final = Decoder(
+    ext_hook=lambda code, data: msgpack.ExtType(code, bytes(data))
+).decode
 
 UNDECLARED: Final = (
     "cannot be stored as it is. Declare a dataclass, model or enum with value_type= or the cached "
@@ -160,10 +172,16 @@ def encode_value(value: object) -> bytes:
     if type(value) is bytes:
         return RAW + value
     try:
-        packed: bytes = msgpack.packb(value, strict_types=True)
+        packer = _packers.pop()
+    except IndexError:
+        packer = msgpack.Packer(strict_types=True)
+    try:
+        packed: bytes = packer.pack(value)
     except (TypeError, ValueError, OverflowError, BufferError, RecursionError):
         pass
     else:
+        if len(packed) <= PACKER_BYTES_MAX:
+            _packers.append(packer)
         return PACKED + packed
     try:
         return EXTENDED + pack(value)
@@ -190,17 +208,24 @@ def decode_value(encoded: bytes) -> object:
     Raises:
         CodecError: the bytes are not an encoded value.
     """
-    if encoded and encoded[0] == RAW_TAG:
-        return encoded[1:]
-    if encoded[:1] == TAGGED:
-        return decode_value(_split(encoded)[1])
     try:
-        if encoded[:1] == PACKED:
-            return msgpack.unpackb(encoded[1:], strict_map_key=False)
+        if (tag := encoded[0]) == PACKED_TAG:
+            return _unpack_plain(encoded[1:])
+        if tag == RAW_TAG:
+            return encoded[1:]
         if encoded[:1] == EXTENDED:
             return unpack(encoded[1:])
-    except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
+    except (
+        IndexError,
+        ValueError,
+        TypeError,
+        RecursionError,
+        DecodeError,
+        msgpack.exceptions.UnpackException,
+    ) as error:
         raise CodecError(f"damaged value: {error}") from error
+    if encoded[:1] == TAGGED:
+        return decode_value(_split(encoded)[1])
     if encoded[:1] == SERIALIZED:
         raise CodecError(
             "only the serializer that stored this value, such as SignedPickle, can read it"
@@ -214,6 +239,8 @@ def decode_counter(encoded: bytes) -> object:
     Raises:
         WrongTypeError: a serializer stored the value, so it is not a number.
     """
+    if encoded[:1] == PACKED:
+        return decode_value(encoded)
     if untagged(encoded)[:1] == SERIALIZED:
         raise WrongTypeError("incr needs a number, the key holds a serialized value")
     return without_numpy(decode_value(encoded))

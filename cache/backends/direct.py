@@ -122,6 +122,12 @@ class DirectBackend:
         self._enter()
         return self.store.peek(name, key)
 
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key."""
+        if self.is_closed or not self._is_entered:
+            self._enter()
+        return self.store.peek_many(name, keys)
+
     async def run(self, operation: Operation[R]) -> R:
         """Run an operation, and wait while another process is in its way."""
         spins, began_at = 0, 0.0

@@ -47,6 +47,10 @@ class Backend(Protocol):
         """Return a key's encoded value, None if it is absent, or `UNKNOWN` if that would take a wait."""
         ...
 
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key."""
+        ...
+
     async def run(self, operation: Operation[R]) -> R:
         """Run an operation once.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from cache.codec import check_key, decode_value, encode_key, naming_key
 from cache.durations import DEFAULT, Default, parse_ttl
@@ -21,14 +21,12 @@ from cache.interface import Cache, V
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
 from cache.store.counts import Calls
-from cache.store.operation import At, Operation
+from cache.store.operation import At
 from cache.unusable_values import Unusable
 from cache.values import ValueCodec
 
 if TYPE_CHECKING:
     from cache.features.stores.database import Database
-
-R = TypeVar("R")
 
 
 class Handle(Cache[V]):
@@ -63,6 +61,8 @@ class Handle(Cache[V]):
         self.name = name
         self._backend = backend
         self._database = database
+        self._edit = backend.run if database is None else database.edit_one
+        """Runs an operation that changes a key."""
         self._loads_rows = database is not None and database.config.read
         self._key_bytes_max = key_bytes_max
         self._default_ttl: float | None = None
@@ -111,15 +111,6 @@ class Handle(Cache[V]):
 
     def _needs_types(self) -> bool:
         return self._decode is decode_value
-
-    async def _edit(self, operation: Operation[R]) -> R:
-        """Run an operation that changes a key, through the map's database if it has one."""
-        if self._database is None:
-            return await self._backend.run(operation)
-        (outcome,) = await self._database.edit([operation])
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome  # type: ignore[no-any-return]
 
 
 def raise_failed(failed: Sequence[tuple[Key, Exception]], count: int, what: str) -> None:

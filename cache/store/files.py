@@ -17,7 +17,7 @@ from cache.logs import GuardedLogger
 from cache.store import machine
 from cache.store.eviction import Eviction
 from cache.store.folder import Life, end
-from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header
+from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header, cell_of
 from cache.store.operation import SHARD_SHIFT, SHARDS, At, Operation
 from cache.store.rows import Rows
 from cache.store.settings import Settings
@@ -47,14 +47,16 @@ Remembered = tuple[int, int, float, bytes | None]
 class _Shard:
     """A slot for the connection to one shard."""
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, number: int, seat: int) -> None:
         self.number = number
+        self.mark = number * PROCESSES_MAX + seat
+        """This process's cell in `Header.writing`."""
         self.lock = threading.Lock()
         """Guards the connection and all other fields."""
         self.rows: Rows | None = None
         self.connection: apsw.Connection
         self.file: ShardFile | None = None
-        self.generation = 1
+        self.generation, self.cell = 1, cell_of(number, 1)
         self.stuck: dict[str, tuple[object, float]] = {}
         """For each kind of obstacle: how things stood when this process first met it, and when that was."""
 
@@ -78,18 +80,17 @@ class Files:
         """The monotonic instant until which the files may be used without a check."""
         self.recent: dict[str, dict[str | bytes, Remembered]] = {}
         self.recent_bytes = 0
-        self.shards = [_Shard(number) for number in range(SHARDS)]
+        self.shards = [_Shard(number, life.seats.seat if life else 0) for number in range(SHARDS)]
         self.is_closed = False
         self.signal_count = 0
         self._monotonic = monotonic
-        self._seat = 0 if life is None else life.seats.seat
         self._eviction = Eviction(self.header, self.settings, self._try)
 
     def is_alive(self, holder: int) -> bool:
         """Return whether the process with an id still uses the store."""
         return holder == self.holder or (self.life is not None and self.life.seats.is_alive(holder))
 
-    def run(self, operation: Operation[R]) -> R:
+    def run(self, operation: Operation[R], is_upkeep: bool = False) -> R:
         """Run an operation, and the upkeep that it has made due.
 
         Raises:
@@ -97,48 +98,28 @@ class Files:
             OverloadedError: the disk is full.
             IndeterminateError: this process was stopped inside the write, and the others went on.
         """
-        result, written = self._run(operation)
-        if written:
-            at, header, settings = operation.at, self.header, self.settings
-            number = at[2] >> SHARD_SHIFT
-            due = header.written[number] = header.written[number] + written
-            if due > STEP_BYTES_MAX or due > settings.limit >> 9:
-                header.written[number] = 0
-                self._eviction.after_writes(at, due, self._monotonic() + settings.origin)
-                self._bound_log(self.shards[number])
-            if settings.has_bounds:
-                self._eviction.after_write_to(at, written, self._monotonic() + settings.origin)
-        return result
-
-    def _try(self, operation: Operation[Any]) -> Any:  # Any: the operation's result
-        with suppress(BusyError, OverloadedError, UnavailableError, IndeterminateError):
-            return self._run(operation)[0]
-        return None
-
-    def _run(self, operation: Operation[R]) -> tuple[R, int]:
-        number, header = operation.at[2] >> SHARD_SHIFT, self.header
-        shard, cell = self.shards[number], number * PROCESSES_MAX + self._seat
+        header, settings = self.header, self.settings
+        shard = self.shards[number := operation.at[2] >> SHARD_SHIFT]
         with shard.lock:
             try:
                 rows = shard.rows
-                if rows is None or header.is_retired(number, shard.generation):
+                if rows is None or header.retired[shard.cell] >= shard.generation:
                     rows = self._connect(shard)
                 rows.written = 0
                 try:
-                    header.writing[cell] = operation.writes
-                    now = self._monotonic() + self.settings.origin
-                    result: Any = operation.try_alone(rows, now) or self._transact(
-                        shard, rows, operation
-                    )
+                    header.writing[shard.mark] = operation.writes
+                    now = self._monotonic() + settings.origin
+                    if (result := operation.try_alone(rows, now)) is None:
+                        result = self._transact(shard, rows, operation)
                 except BaseException:
                     # One call into C, which no interrupt can precede, ends the lock or the snapshot.
                     rows.run("rollback" if shard.connection.in_transaction else "")
                     raise
                 finally:
-                    header.writing[cell] = 0
+                    header.writing[shard.mark] = 0
             except (apsw.Error, DamagedError, OSError) as error:
-                return self._recover(shard, operation, error), 0
-            if header.is_retired(number, shard.generation):
+                return self._recover(shard, operation, error)
+            if header.retired[shard.cell] >= shard.generation:
                 if operation.writes:
                     raise IndeterminateError(
                         "this process was stopped inside a write, and the others went on in a copy of the"
@@ -148,7 +129,22 @@ class Files:
             while rows.signals:
                 self.signal_count += 1
                 header.stamps[(rows.signals.pop() & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
-            return result, rows.written
+            written = rows.written
+        if written and not is_upkeep:
+            due = header.written[number] = header.written[number] + written
+            if due > STEP_BYTES_MAX or due > settings.limit >> 9:
+                header.written[number] = 0
+                self._eviction.after_writes(operation.at, due, self._monotonic() + settings.origin)
+                self._bound_log(shard)
+            if settings.has_bounds:
+                now = self._monotonic() + settings.origin
+                self._eviction.after_write_to(operation.at, written, now)
+        return result
+
+    def _try(self, operation: Operation[Any]) -> Any:  # Any: the operation's result
+        with suppress(BusyError, OverloadedError, UnavailableError, IndeterminateError):
+            return self.run(operation, is_upkeep=True)
+        return None
 
     def _transact(self, shard: _Shard, rows: Rows, operation: Operation[R]) -> R:
         rows.run("begin immediate" if operation.writes else "begin")
@@ -187,7 +183,7 @@ class Files:
             except BaseException:
                 rows.run("")  # It ends the snapshot of an interrupted read.
                 raise
-            if header.is_retired(number, shard.generation):
+            if header.retired[shard.cell] >= shard.generation:
                 raise BusyError("a file was replaced")
         return stamp if is_quiet else None, found
 
@@ -205,6 +201,7 @@ class Files:
             shard.generation = current_generation(
                 folder, shard.number, self.header, is_patient=is_patient
             )
+            shard.cell = cell_of(shard.number, shard.generation)
             shard.file = ShardFile(folder / f"{shard.number}.{shard.generation}")
             shard.connection = shard.file.connection
             pages = max(16, min(LOG_PAGES_MAX, self.settings.limit >> 19))

@@ -44,6 +44,11 @@ SIZE: Final = _ENDS[-1]
 _NOBODY: Final = bytes(PROCESSES_MAX)
 
 
+def cell_of(shard: int, generation: int) -> int:
+    """Return the index of a generation in `Header.retired`."""
+    return shard * GENERATIONS + generation % GENERATIONS
+
+
 class Header:
     """Views of the cells. Without a file descriptor, the memory is private."""
 
@@ -61,7 +66,8 @@ class Header:
         self.used = next(views).cast("Q")
         self.pinned = next(views).cast("Q")
         """For each shard: the bytes that count towards the limit, and those that are never evicted."""
-        self._retired = next(views).cast("Q")
+        self.retired = next(views).cast("Q")
+        """At `cell_of` a shard and generation: that generation or a later one, once it is retired."""
         self._voided = next(views).cast("Q")
         self.holders = next(views).cast("Q")
         """For each seat: the id of the process that took it last."""
@@ -107,20 +113,20 @@ class Header:
 
     def is_retired(self, shard: int, generation: int) -> bool:
         """Return whether a generation of a shard's file must not be used any more."""
-        return self._retired[shard * GENERATIONS + generation % GENERATIONS] >= generation
+        return self.retired[cell_of(shard, generation)] >= generation
 
     def is_void(self, shard: int, generation: int) -> bool:
         """Return whether the rows of a retired generation must not be copied."""
-        return self._voided[shard * GENERATIONS + generation % GENERATIONS] >= generation
+        return self._voided[cell_of(shard, generation)] >= generation
 
     def retire(self, shard: int, generation: int) -> None:
         """End the use of a generation. The next one begins as its copy."""
-        self._retired[shard * GENERATIONS + generation % GENERATIONS] = generation
+        self.retired[cell_of(shard, generation)] = generation
 
     def void(self, shard: int, generation: int) -> None:
         """Discard a generation, the copy that somebody may be making, and all that processes remember."""
         for one in (generation + 1, generation):
-            self._voided[shard * GENERATIONS + one % GENERATIONS] = one
+            self._voided[cell_of(shard, one)] = one
             self.retire(shard, one)
         self.stamps.cast("B")[:] = self.new_stamp().to_bytes(8) * len(self.stamps)
         self.used[shard] = self.pinned[shard] = 0

@@ -43,12 +43,9 @@ class Operation(Struct, Generic[R], frozen=True, gc=False):
         """Run in a transaction. After an exception, nothing has changed."""
         raise NotImplementedError
 
-    def try_alone(self, rows: Rows, now: float) -> bool:
-        """Do the whole work in one statement if that is possible. The result of the operation is then True.
-
-        One statement takes and releases the file's lock in C, so no other process waits for this one's GIL.
-        """
-        return False
+    def try_alone(self, rows: Rows, now: float) -> R | None:
+        """Do the whole work in one statement, which needs no transaction, or do nothing and return None."""
+        return None
 
 
 def locate(name: str, key: bytes) -> At:

@@ -7,7 +7,7 @@ the map's change log, and end the right of a running load to store its result.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import apsw
 from msgspec.msgpack import decode, encode
@@ -22,6 +22,8 @@ from cache.store.settings import Settings
 from cache.store.terms import TAG, field_terms, tag_term
 
 # ruff: noqa: S608  (statements contain only our own constants, and values are bound)
+
+R = TypeVar("R")
 
 VERSIONS_PER_SECOND: Final = 1000 << 16
 ROW_BYTES: Final = 128
@@ -46,6 +48,9 @@ _IS_PLAIN: Final = (
 _OVERWRITE: Final = f"""
     update entries set value = ?3, deadline = ?4, expiry = ?5, version = max(version + 1, ?6)
     where id = ?1 and key = ?2 and terms is null and coalesce(due, 9e999) <= ?4 and {_IS_PLAIN}"""
+_CHANGE: Final = f"""
+    update entries set value = changed(value), version = max(version + 1, ?4)
+    where id = ?1 and key = ?2 and terms is null and deadline > ?3 and {_IS_PLAIN}"""
 _INSERT: Final = f"""
     insert into entries select ?1, nullif(?4, 9e999), ?4, ?5, ?6, null, ?2, ?3 where {_IS_PLAIN}
     and not exists (select 1 from entries where id between ?1 and ?1 + {PROBES - 1})
@@ -54,7 +59,7 @@ _COLUMNS: Final = "id, key, value, deadline, coalesce(expiry, deadline), version
 _FIND: Final = (
     f"select {_COLUMNS} from entries where id between ?1 and ?1 + {PROBES - 1} and key = ?2"
 )
-_PEEK: Final = _FIND.replace(_COLUMNS, "value, deadline, expiry")
+_PEEK: Final = _FIND.replace(_COLUMNS, "value, deadline, expiry") + " limit 1"
 
 
 class Entry(NamedTuple):
@@ -115,6 +120,10 @@ class Rows:
     ) -> None:
         self.run: Callable[..., Any] = connection.cursor().execute  # Any: see `records.Run`
         self._changes = connection.changes
+        self._change: Callable[[bytes], tuple[bytes, Any]]
+        self._outcome: Any = None
+        """The argument and the result of the running `change_plain`."""
+        connection.create_scalar_function("changed", self._changed, 1)
         self._shard = shard
         self._header = header
         self.settings = settings
@@ -232,10 +241,8 @@ class Rows:
         name, key, spot = at
         if (number := self.numbers.get(name) or self._number(name)) is None:
             return None
-        found = self.run(
-            _PEEK, (number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS, key)
-        ).fetchall()
-        return found[0] if found else None
+        first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
+        return self.run(_PEEK, (first, key)).get  # type: ignore[no-any-return]
 
     def _find(self, at: At) -> Entry | None:
         name, key, spot = at
@@ -279,6 +286,29 @@ class Rows:
             self.run(_INSERT, (*row, LOADS + name))
             return bool(self._changes())
         return True
+
+    def change_plain(
+        self, at: At, change: Callable[[bytes], tuple[bytes, R]], now: float
+    ) -> R | None:
+        """Read and replace a small value in one statement. `change` returns the new value and the result.
+
+        Returns None if the key is absent, or if anything else depends on its entry.
+        """
+        name, key, spot = at
+        if self.settings.has_rules or (number := self.numbers.get(name)) is None:
+            return None
+        header, slot = self._header, spot & READ_MASK
+        header.stamps[slot >> STAMP_SHIFT] = header.new_stamp()
+        header.reads[slot] = now - self.settings.origin
+        self.written += ROW_BYTES
+        self._change, self._outcome = change, None
+        first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
+        self.run(_CHANGE, (first, key, now, int(now * VERSIONS_PER_SECOND)))
+        return self._outcome  # type: ignore[no-any-return]
+
+    def _changed(self, *values: Any) -> bytes:  # Any: the column has only bytes
+        changed, self._outcome = self._change(values[0])
+        return changed
 
     def put(self, at: At, value: bytes, expiry: float, tags: Sequence[str], now: float) -> None:
         """Store a value in place of the key's entry."""

@@ -29,9 +29,9 @@ from cache.forks import watch
 from cache.keys import Key
 from cache.store import machine
 from cache.store.counts import AddCalls, Tally
-from cache.store.files import Files
+from cache.store.files import Files, Remembered
 from cache.store.folder import Life, Place, join
-from cache.store.header import BORN_AT, LIFETIME, READ_MASK, SETTINGS, SIZE, STAMP_SHIFT, USED_AT
+from cache.store.header import BORN_AT, LIFETIME, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
 from cache.store.operation import At, Operation, locate, parts
 from cache.store.settings import AT, ReadSettings, State, Statement
 from cache.store.shards import BusyError
@@ -56,6 +56,8 @@ LIMIT_MIN: Final = 1 << 20
 
 COUNT_SHARDS: Final = 3
 """Shards to which a process offers its counts in turn, so that it need not wait for a lock."""
+
+_FORGOTTEN: Final[Remembered] = 0, 0, -math.inf, None
 
 Prepare = Callable[[Files, bool], None]
 """Called before the first process uses the files, and told whether the store has never served."""
@@ -204,9 +206,8 @@ class Store:
         slot, value, until = at[2] & READ_MASK, None, math.inf
         if row is not None and (ends_at := row[1] - files.settings.origin) > moment:
             value, until = row[0], ends_at
-            if (
-                row[2] is not None
-            ):  # An idle entry is renewed once it has less than `max_idle` left.
+            if row[2] is not None:
+                # An idle entry is renewed once it has less than `max_idle` left.
                 until -= files.settings.rules(name).max_idle
                 if until <= moment:
                     return UNKNOWN  # type: ignore[no-any-return]
@@ -220,6 +221,22 @@ class Store:
                 remembered = slot, stamp_now, until, value
                 files.recent.setdefault(name, {})[key if type(key) is str else at[1]] = remembered
         return value
+
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key. Remembered rows share one reading of the clock."""
+        files, moment = self.files, self._monotonic()
+        recent = files.recent.get(name, {}) if moment < files.trusted_until else {}
+        stamps, reads, values = files.header.stamps, files.header.reads, []
+        for key in keys:
+            slot, stamp, until, value = (
+                recent.get(key, _FORGOTTEN) if type(key) is str else _FORGOTTEN
+            )
+            if moment >= until or stamps[slot >> STAMP_SHIFT] != stamp:
+                value = self.peek(name, key)
+            elif value is not None:
+                reads[slot] = moment
+            values.append(value)
+        return values
 
     # -- keeping up with the others ------------------------------------------------------------
 
@@ -328,7 +345,7 @@ class Store:
             with suppress(FileNotFoundError):
                 room = machine.free_bytes(files.life.folder) + sum(header.used)
                 # The rest is for the write-ahead logs, a copy of a shard, and pages that are half empty.
-                limit = min(limit, max(LIMIT_MIN, (room - SIZE) * 5 // 8))
+                limit = min(limit, max(LIMIT_MIN, room * 5 // 8))
         settings.limit, self._settings_seen = limit, seen
 
     def _close_files(self) -> None:

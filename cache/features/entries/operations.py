@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import math
-import sys
 from typing import Any, Literal
 
 from cache.codec import decode_counter, decode_value, encode_value
-from cache.errors import CodecError, WrongTypeError
-from cache.keys import add_whole
+from cache.errors import CodecError
+from cache.features.entries.numbers import add
 from cache.store.operation import Operation, R
 from cache.store.rows import Entry, Rows
 
@@ -71,10 +69,9 @@ class Put(Edit[bool], frozen=True):
     ttl: float | None
     tags: tuple[str, ...]
 
-    def try_alone(self, rows: Rows, now: float) -> bool:
-        return not self.tags and rows.put_plain(
-            self.at, self.value, rows.expiry(self.at[0], self.ttl, now), now
-        )
+    def try_alone(self, rows: Rows, now: float) -> bool | None:
+        expiry = rows.expiry(self.at[0], None, now) if self.ttl is None else now + self.ttl
+        return (not self.tags and rows.put_plain(self.at, self.value, expiry, now)) or None
 
     def apply(self, rows: Rows, now: float) -> bool:
         rows.put(self.at, self.value, rows.expiry(self.at[0], self.ttl, now), self.tags, now)
@@ -135,6 +132,13 @@ class Increment(Edit[float | None], frozen=True):
     initial: float | None
     ttl: float | None
 
+    def try_alone(self, rows: Rows, now: float) -> float | None:
+        return rows.change_plain(self.at, self._added, now)
+
+    def _added(self, value: bytes) -> tuple[bytes, float]:
+        total = add(decode_counter(value), self.delta, self.initial)
+        return encode_value(total), total
+
     def apply(self, rows: Rows, now: float) -> float | None:
         if (held := rows.get(self.at, now)) is not None:
             start, expiry = decode_counter(held.value), held.expiry
@@ -142,8 +146,7 @@ class Increment(Edit[float | None], frozen=True):
             return None
         else:
             start, expiry = self.initial, rows.expiry(self.at[0], self.ttl, now)
-        is_whole = type(self.delta) is int and type(self.initial) is not float
-        total = add_whole(start, int(self.delta)) if is_whole else _add_float(start, self.delta)
+        total = add(start, self.delta, self.initial)
         rows.put(
             self.at, encode_value(total), expiry, held.tags if held and held.terms else (), now
         )
@@ -166,34 +169,26 @@ class Removals(Edits, frozen=True):
     removes = True
 
 
-def _add_float(start: object, delta: float) -> float:
-    if isinstance(start, bool) or not isinstance(start, (int, float)):
-        raise WrongTypeError(f"incr needs a number, the key holds {type(start).__name__}")
-    total = float(start) + delta if abs(start) <= sys.float_info.max else math.inf
-    if not math.isfinite(total):
-        raise WrongTypeError("incr would leave the range of finite numbers; nothing was changed")
-    return total
-
-
 def is_same(encoded: bytes, expected: bytes) -> bool:
     """Return whether two encoded values are equal, including their types. The order of a dict is ignored."""
     if encoded == expected:
         return True
     try:
-        return _is_same(decode_value(encoded), decode_value(expected))
+        return is_same_value(decode_value(encoded), decode_value(expected))
     except CodecError:
         return False  # An operation does not know the serializer, so only equal bytes count.
 
 
-def _is_same(one: object, other: object) -> bool:
+def is_same_value(one: object, other: object) -> bool:
+    """Like `is_same`, for decoded values. Raises `CodecError` for a value without an encoding."""
     if type(one) is not type(other):
         return False
     if isinstance(one, dict) and isinstance(other, dict):
         return len(one) == len(other) and all(
-            key in other and _is_same(value, other[key]) for key, value in one.items()
+            key in other and is_same_value(value, other[key]) for key, value in one.items()
         )
     if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
-        return len(one) == len(other) and all(map(_is_same, one, other))
+        return len(one) == len(other) and all(map(is_same_value, one, other))
     # Python's `==` takes {1} for {True}, and the two instants of a repeated hour for one.
     if isinstance(one, (str, int, float)):
         return one == other

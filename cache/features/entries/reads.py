@@ -118,16 +118,23 @@ class Reads(Handle[V]):
         return None if entry is None else entry.expiry - now
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        wanted: list[Any] = list(check_keys(keys))  # Any: keys, and then values of the map
         found: dict[K, Any] = {}
         unknown: dict[K, bytes | None] = {}
-        read = self.read_here
-        for count, key in enumerate(check_keys(keys), 1):
-            if (value := read(key, ABSENT)) is UNKNOWN:
-                unknown[key] = await self._cached(key)
-            elif value is not ABSENT:
-                found[key] = value
-            if not count % SLICE:
+        decode = self._decode
+        for first in range(0, len(wanted), SLICE):
+            if first:
                 await is_blocking()
+            some = wanted[first : first + SLICE]
+            for key, encoded in zip(some, self._backend.peek_many(self.name, some), strict=True):
+                if type(encoded) is not bytes:
+                    unknown[key] = None if encoded is None else await self._cached(key)
+                    continue
+                try:
+                    found[key] = decode(encoded)
+                except CodecError:
+                    unknown[key] = encoded
+        self._hits += len(found)
         if unknown and self._database is not None and self._loads_rows:
             absent = {self._at(key): key for key, encoded in unknown.items() if encoded is None}
             rows = await Loader.rows(self._backend, list(absent), self._database)

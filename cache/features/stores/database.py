@@ -32,7 +32,7 @@ from cache.features.stores.operations import (
     Staged,
 )
 from cache.flights import Loaded
-from cache.store.operation import At, Operation
+from cache.store.operation import At, Operation, R
 from cache.unusable_values import LoadResult
 
 WAIT_STEP: Final = 0.02
@@ -111,6 +111,13 @@ class Database:
             await backend.wait(marks, WAIT_STEP)
 
     # -- writes --------------------------------------------------------------------------------
+
+    async def edit_one(self, operation: Operation[R]) -> R:
+        """Run an edit."""
+        (outcome,) = await self.edit([operation])
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome  # type: ignore[no-any-return]
 
     async def edit(self, edits: Sequence[Operation[Any]]) -> list[Any]:  # Any: results or errors
         """Run edits of distinct keys, and return the result or the error of each."""
