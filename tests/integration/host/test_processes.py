@@ -1,0 +1,388 @@
+"""No process matters: any of them may be killed, paused, busy, forked or interrupted."""
+
+import ctypes
+import itertools
+import mmap
+import os
+import random
+import secrets
+import shutil
+import signal
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from cache import SyncCache, UnavailableError
+from cache.codec import encode_key, encode_value
+from cache.store.operation import Operation, locate
+from cache.store.shards import BusyError
+from tests.integration.host.workers import until
+
+ENTRIES = {f"session:{number}": number for number in range(1000)}
+
+
+@pytest.fixture
+def shop(url):
+    with SyncCache.open(url) as opened:
+        yield opened
+
+
+@pytest.fixture
+def board(tmp_path):
+    """A file of 512 numbers, which `numbers` maps in any process."""
+    (path := tmp_path / "board").write_bytes(bytes(4096))
+    return path
+
+
+def numbers(board):
+    with board.open("r+b") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+
+
+def test_entries_outlast_the_kill_of_all_workers(start):
+    workers = [start() for _ in range(4)]
+    workers[0].set_many(ENTRIES)
+    assert [ENTRIES] * 4 == [worker.get_many(list(ENTRIES)) for worker in workers]
+
+    for worker in workers:
+        worker.kill()
+
+    assert ENTRIES == start().get_many(list(ENTRIES))
+
+
+def count_on(shop, board, cell):
+    acknowledged = numbers(board)
+    while True:
+        shop.incr("visits")
+        acknowledged[cell] += 1
+
+
+def test_kills_inside_writes_lose_no_acknowledged_increment(start, shop, board):
+    acknowledged, kills = numbers(board), 12
+    running = []
+    for cell in range(kills):
+        running.append(start())
+        running[-1].begin(count_on, board, cell)
+        until(lambda cell=cell: acknowledged[cell] > 100)
+        if len(running) == 3:
+            running.pop(0).kill()
+    for worker in running:
+        worker.kill()
+
+    assert sum(acknowledged) <= shop.get("visits") <= sum(acknowledged) + kills
+
+
+def write_rising(shop, board, cell):
+    acknowledged, key = numbers(board), f"key{cell}"
+    for number in itertools.count(1):
+        match number % 3:
+            case 0:
+                shop.set(key, number)
+            case 1:
+                shop.set_many({key: number})
+            case _:
+                shop.incr(key)
+        acknowledged[cell] = number
+
+
+def count_stale_reads(shop, board, cells, writes):
+    acknowledged, stale = numbers(board), 0
+    while min(acknowledged[:cells]) < writes:
+        for cell in range(cells):
+            floor, key = acknowledged[cell], f"key{cell}"
+            stale += shop.get(key, 0) < floor
+            floor = acknowledged[cell]
+            stale += shop.get_many([key]).get(key, 0) < floor
+    return stale
+
+
+def test_no_read_returns_a_value_that_an_acknowledged_write_has_replaced(start, board):
+    readers = [start(), start()]
+    for reader in readers:
+        reader.begin(count_stale_reads, board, 2, 6000)
+    for cell in range(2):
+        start().begin(write_rising, board, cell)
+
+    assert [0, 0] == [reader.result() for reader in readers]
+
+
+def hold_the_gil(_, board):
+    numbers(board)[0] = 1
+    ctypes.PyDLL(None).pause()
+
+
+def test_a_process_that_holds_its_gil_delays_nobody(start, shop, board):
+    busy = start()
+    busy.set_many(ENTRIES)
+    busy.begin(hold_the_gil, board)
+    until(lambda: numbers(board)[0])
+
+    assert len(ENTRIES) == shop.delete_many(ENTRIES)
+    assert not busy.is_done()
+
+
+def test_a_paused_worker_sees_what_a_killed_one_has_written(start):
+    paused, other = start(), start()
+    other.set("session", "logged in")
+    other.incr("visits", 100)
+    assert {"session": "logged in", "visits": 100} == paused.get_many(["session", "visits"])
+
+    paused.pause()
+    other.delete("session")
+    other.incr("visits", 10)
+    other.kill()
+    paused.resume()
+
+    assert {"visits": 110} == paused.get_many(["session", "visits"])
+
+
+class PauseInside(Operation, frozen=True):
+    def apply(self, rows, now):
+        rows.put(self.at, encode_value("of the sleeper"), now + 600, (), now)
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def pause_inside_a_write(shop, key):
+    shop.cache._backend.store.run(PauseInside(locate("shop", encode_key(key))))
+
+
+def test_the_others_go_on_past_a_process_that_is_paused_inside_a_write(start, shop):
+    sleeper = start()
+    sleeper.set_many(ENTRIES)
+    sleeper.begin(pause_inside_a_write, "session:1")
+    until(sleeper.is_paused)
+
+    assert 1 == shop.get("session:1")
+    shop.set("session:1", "newer")
+    sleeper.resume()
+
+    with pytest.raises(BusyError, match="replaced"):
+        sleeper.result()
+    assert {**ENTRIES, "session:1": "newer"} == sleeper.get_many(list(ENTRIES))
+
+
+class PauseInRead(Operation, frozen=True):
+    writes = False
+
+    def apply(self, rows, now):
+        rows.get(self.at, now)
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def pause_inside_a_read(shop, key):
+    shop.cache._backend.store.run(PauseInRead(locate("shop", encode_key(key))))
+
+
+def test_a_process_that_is_paused_inside_a_read_lets_no_file_grow_for_ever(start, shop, folder):
+    sleeper = start()
+    sleeper.set_many(ENTRIES)
+    sleeper.begin(pause_inside_a_read, "page")
+    until(sleeper.is_paused)
+
+    def largest_file_after_a_write():
+        shop.set("page", os.urandom(200_000))
+        return max(path.stat().st_size for path in folder.rglob("*.sqlite*"))
+
+    until(lambda: largest_file_after_a_write() > 10 << 20)
+    until(lambda: largest_file_after_a_write() < 2 << 20)
+    assert ENTRIES == shop.get_many(ENTRIES)
+
+
+def count_in_children(shop, has_hooks):
+    fork = os.fork if has_hooks else ctypes.PyDLL(None).fork  # uWSGI forks in C.
+    shop.set_many(ENTRIES)
+    children = []
+    for _ in range(3):
+        if (child := fork()) == 0:
+            try:
+                for number in range(600):
+                    shop.incr(f"count{number % 20}")
+            finally:
+                os._exit(0)
+        children.append(child)
+    shop.close()  # The children must not rely on their parent's locks.
+    for child in children:
+        os.waitpid(child, 0)
+
+
+@pytest.mark.parametrize("has_hooks", [True, False])
+def test_forked_children_lose_no_write(start, url, has_hooks):
+    start().run(count_in_children, has_hooks)
+
+    with SyncCache.open(url) as shop:
+        assert [90] * 20 == [shop.get(f"count{number}") for number in range(20)]
+
+
+def fork_beside_a_writing_thread(shop):
+    is_over = threading.Event()
+
+    def write():
+        while not is_over.is_set():
+            shop.set_many({"one": 1, "two": 2})
+
+    threading.Thread(target=write).start()
+    for _ in range(30):
+        if (child := os.fork()) == 0:
+            try:
+                shop.incr("one child")
+                shop.set("one", 1)
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+    is_over.set()
+    return shop.get("one child")
+
+
+def test_a_process_may_fork_while_its_threads_write(start):
+    assert 30 == start().run(fork_beside_a_writing_thread)
+
+
+def be_interrupted(shop, count):
+    is_armed, chance = False, random.Random(1)
+
+    def interrupt(*_):
+        if is_armed:
+            raise KeyboardInterrupt
+
+    signal.signal(signal.SIGALRM, interrupt)
+    for _ in range(count):
+        with suppress(KeyboardInterrupt):
+            is_armed = True
+            signal.setitimer(signal.ITIMER_REAL, chance.uniform(0.00001, 0.0004))
+            for number in range(20):
+                shop.incr("visits")
+                shop.set(f"tagged{number}", number, tags=["all"])
+                shop.get(f"tagged{number}")
+            is_armed = False
+        is_armed = False
+    return shop.incr("visits")
+
+
+def test_an_interrupt_leaves_no_lock_behind(start, shop, folder):
+    visits = start().run(be_interrupted, 3000)
+
+    shop.set_many(ENTRIES)
+    assert visits + 1 == shop.incr("visits")
+    assert {"1"} == {path.name.partition(".")[2] for path in folder.glob("*/life-*/*.*")}
+
+
+def call_from_a_handler(shop):
+    refusals = []
+
+    def handle(*_):
+        try:
+            shop.incr("handled")
+        except UnavailableError as error:
+            refusals.append(str(error))
+
+    shop.start()
+    signal.signal(signal.SIGALRM, handle)
+    count = 0
+    while not refusals:
+        if signal.getitimer(signal.ITIMER_REAL)[0] == 0:
+            signal.setitimer(signal.ITIMER_REAL, 0.001)
+        count = shop.incr("visits")
+    return refusals[0], count == shop.get("visits")
+
+
+def test_a_signal_handler_that_interrupts_a_call_is_refused(start):
+    refusal, is_whole = start().run(call_from_a_handler)
+
+    assert "signal handler" in refusal
+    assert is_whole
+
+
+def footprint(_):
+    sockets = [path for path in Path("/proc/self/fd").iterdir() if path.is_socket()]
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    return len(list(Path("/proc/self/task").iterdir())), len(sockets), repr(handlers)
+
+
+def use_it(shop):
+    shop.set("one", 1, ttl=60, tags=["all"])
+    shop.get_or_set("two", lambda: 2)
+    return shop.invalidate_tags("all"), shop.size()
+
+
+def test_a_plain_cache_starts_no_thread_and_takes_no_socket_or_signal(start):
+    worker = start()
+    before = worker.run(footprint)
+
+    assert (1, 1) == worker.run(use_it)
+    assert before == worker.run(footprint)
+
+
+def meeting_place(shop):
+    return shop.cache._backend.store.place.meeting
+
+
+def test_processes_with_other_temporary_and_home_folders_share_the_cache(start, tmp_path):
+    url, places = (
+        f"cluster://siblings/test-{secrets.token_hex(6)}",
+        [tmp_path / "a", tmp_path / "b"],
+    )
+    for place in places:
+        place.mkdir()
+    web, cron = (
+        start(url=url, environment={"TMPDIR": str(place), "HOME": str(place)}) for place in places
+    )
+    try:
+        web.set("price", 3, tags=["apple"])
+        assert 3 == web.get("price")
+        assert 1 == cron.invalidate_tags("apple")
+        assert web.get("price") is None
+    finally:
+        shutil.rmtree(web.run(meeting_place))
+
+
+def load_for_ever(shop, board):
+    def factory():
+        numbers(board)[0] = 1
+        time.sleep(600)
+
+    shop.get_or_set("report", factory)
+
+
+def test_the_load_of_a_killed_process_is_taken_over_at_once(start, board):
+    loading, waiting = start(), start()
+    loading.begin(load_for_ever, board)
+    until(lambda: numbers(board)[0])
+    waiting.begin(load_counted, board, "report")
+    loading.kill()
+
+    until(waiting.is_done)
+    assert 1 == waiting.result()
+
+
+def load_counted(shop, board, key):
+    def factory():
+        numbers(board)[1] += 1
+        time.sleep(0.2)
+        return numbers(board)[1]
+
+    return shop.get_or_set(key, factory)
+
+
+def test_processes_that_miss_together_load_once(start, board):
+    workers = [start() for _ in range(4)]
+    for worker in workers:
+        worker.begin(load_counted, board, "report")
+
+    assert [1] * 4 == [worker.result() for worker in workers]
+
+
+@pytest.mark.parametrize(
+    ("call", "arguments"), [("delete", ["price"]), ("invalidate_tags", ["apple"]), ("clear", [])]
+)
+def test_an_invalidation_during_a_load_keeps_its_result_out(start, shop, call, arguments):
+    other = start()
+
+    def factory():
+        getattr(other, call)(*arguments)
+        return "old"
+
+    assert "old" == shop.get_or_set("price", factory, tags=["apple"])
+    assert shop.get("price") is None
