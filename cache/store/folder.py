@@ -220,7 +220,7 @@ def is_in_use(home: Path) -> bool:
     """Return whether another process has the store open. This process must not have it open."""
     try:
         life = Life(home)
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError):
         return False
     try:
         return life.seats.is_anyone_seated()
