@@ -107,9 +107,9 @@ async def _sessions(names: Names) -> None:
         assert [(await one.post("/visits")).json() for one in (ada, ada, bob)] == [1, 2, 1]
         await ada.post("/logout")
         assert [await sessions.ttl(key) <= 3600 async for key in sessions.scan()] == [True]
-        # A member without a limit in the application's cluster would defeat the application's limit.
+        # The application's own entries must not evict the sessions.
         async with import_module("cache").open("cluster://siblings/shop") as shop:
-            assert len(shop.node.members()) == 1
+            assert shop.node.id != sessions.node.id
 
 
 def _dogpile_entry_point(_: Names) -> None:
@@ -149,14 +149,20 @@ async def _fastapi(names: Names) -> None:
         assert ["age" in (await client.get("/catalog")).headers for _ in range(2)] == [False, True]
 
 
-async def _lifespan(names: Names) -> None:
-    app = names["app"]
-    async with app.router.lifespan_context(app):
-        pass
+async def _products(names: Names) -> None:
+    app, counts = names["app"], names["show_product"].cache_info
+    assert [await _ask(app, "GET", "/products/7") for _ in range(2)] == [b'{"id":7}'] * 2
+    assert counts().loads == 1
+    await _ask(app, "PUT", "/products/7")
+    assert not await names["shop"].exists("product:7")
+
+
+async def _visits(names: Names) -> None:
+    assert [await _ask(names["app"], "GET", "/visits/home") for _ in range(2)] == [b"1", b"2"]
 
 
 def _django_settings(_: Names) -> None:
-    # The reader has added an option to LOCATION. The application must still open only one member.
+    # The reader has added an option to LOCATION. The application must still open only one cache.
     caches = {"default": {"LOCATION": "cluster://siblings/shop?dump_lifetime=1h"}}
     import_module("django.conf").settings.configure(ALLOWED_HOSTS=["*"], CACHES=caches)
 
@@ -213,7 +219,7 @@ async def _nightly_job_releases_its_lock_at_a_stop(names: Names) -> None:
     app, shop, holding = names["app"], names["shop"], asyncio.Event()
 
     async def hold_lock(now: datetime) -> None:
-        async with (await shop.open()).lock("report", lease="1h"):
+        async with shop.lock("report", lease="1h"):
             holding.set()
             await asyncio.Event().wait()
 
@@ -221,7 +227,7 @@ async def _nightly_job_releases_its_lock_at_a_stop(names: Names) -> None:
     async with app.router.lifespan_context(app):
         await holding.wait()
     async with shop:
-        assert not await (await shop.open()).lock("report").locked()
+        assert not await shop.lock("report").locked()
 
 
 BEFORE: Final[Mapping[str, Callable[[Names], None]]] = {
@@ -239,9 +245,8 @@ AFTERWARDS: Final[Mapping[str, Callable[[Names], Any]]] = {  # Any: None, or an 
     "docs/integrations.md, limits and slowapi": _slowapi,
     "docs/integrations.md, Starlette sessions": _sessions,
     "docs/recipes.md, A nightly job": _nightly,
-    "docs/siblings.md, Recipes": _lifespan,
-    "docs/quick_start.md, Worker processes": _lifespan,
-    "README.md, top": _lifespan,
+    "docs/quick_start.md, Worker processes": _visits,
+    "README.md, top": _products,
 }
 """Functions that exercise the objects that a section's examples created, by place."""
 

@@ -101,10 +101,11 @@ def test_no_row_of_the_comparison_is_without_a_test() -> None:
 def test_no_promise_is_without_evidence() -> None:
     """Each guarantee names a test, or a campaign that checks whole histories."""
     lines = page("guarantees.md").splitlines()
+    lines = [line for line in lines if line != "| promise | shown by |"]
     rows = [line.split(" | ") for line in lines if re.match(r"\| [^*-]", line)]
 
     assert len(rows) > 80
-    assert [] == [row for row in rows[1:] if not named(row[-1]) and "campaign" not in row[-1]]
+    assert [] == [row for row in rows if not named(row[-1]) and "campaign" not in row[-1]]
 
 
 def test_the_transcripts_that_are_named_exist() -> None:
