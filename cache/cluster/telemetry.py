@@ -1,22 +1,26 @@
 """OpenTelemetry for a member or a client: spans that follow a call across members, and all readings.
 
-The package never imports this module. `instrument` wraps one router and one endpoint, so other nodes pay
-nothing. Spans name maps and members, never keys, values or the text of an error.
+The package never imports this module. `instrument` wraps one router and one endpoint, or the backend of one
+host, so other nodes pay nothing. Spans name maps and members, never keys, values or the text of an error.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import count
 from typing import Any, Final
 
+from cache.backends.host import Host
 from cache.cluster.client.client import ClusterClient
+from cache.cluster.host_node import HostNode
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.histogram import BOUNDS
-from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
+from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES, HOST_GAUGES
+from cache.cluster.monitoring.report_types import MetricsReport
 from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.node import Node
 from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, watch_reply
@@ -27,7 +31,12 @@ from cache.cluster.transport.rpc import Handler, Peer, RpcEndpoint
 from cache.cluster.wire.encoding import encode_apart
 from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES
 from cache.cluster.wire.registry import Reply, Request
-from cache.errors import CodecError, ConfigError
+from cache.errors import CacheError, CodecError, ConfigError
+from cache.features.entries.operations import Edits, Get, Put, Removals
+from cache.features.handle import Handle
+from cache.ports.reports import Reports
+from cache.store.operation import Operation
+from cache.store.policies import HIDDEN
 
 try:
     from opentelemetry import metrics, trace
@@ -57,13 +66,16 @@ TRACED: Final = frozenset(
 OPERATIONS: Final = {"read": "get", "set": "set", "call_owner": "call", "to_members": "batch"}
 """The name of the operation for each method of `Router` that gets a span and a duration."""
 
+HOST_OPERATIONS: Final = {Get: "get", Put: "set", Edits: "batch", Removals: "batch"}
+"""The same on one host, by type. Any other operation on a key is a "call"."""
+
 _W3C: Final = TraceContextTextMapPropagator()
 _SCOPES: Final = count()
 """Numbers the instrumented members of this process, because their names may repeat."""
 
 
 def instrument(
-    node: Node | ClusterClient,
+    node: Node | HostNode | ClusterClient,
     *,
     tracer_provider: trace.TracerProvider | None = None,
     meter_provider: metrics.MeterProvider | None = None,
@@ -77,14 +89,17 @@ def instrument(
         ConfigError: the node is instrumented already.
         ClosedError: the client is not open.
     """
+    tracer = trace.get_tracer("cachegrid", tracer_provider=tracer_provider)
 
-    def attach(router: Router, name: str) -> metrics.Meter:
-        if router.site.rpc.serve_traced is not None:
+    def new_meter(name: str, *, is_instrumented: bool) -> metrics.Meter:
+        if is_instrumented:
             raise ConfigError(f"{node!r} is instrumented already; call instrument only once")
         # A provider keeps only the first callback of an instrument, so each member needs its own scope.
         scope = {"cache.member": name, "cache.scope": str(next(_SCOPES))}
-        meter = metrics.get_meter("cachegrid", "", meter_provider, None, scope)
-        tracer = trace.get_tracer("cachegrid", tracer_provider=tracer_provider)
+        return metrics.get_meter("cachegrid", "", meter_provider, None, scope)
+
+    def attach(router: Router, name: str) -> metrics.Meter:
+        meter = new_meter(name, is_instrumented=router.site.rpc.serve_traced is not None)
         _Spans(tracer, meter, router, name).wrap()
         return meter
 
@@ -95,6 +110,10 @@ def instrument(
 
     if isinstance(node, ClusterClient):
         attach(node.router, "client")
+    elif isinstance(node, HostNode):
+        meter = new_meter(node.name, is_instrumented="run" in vars(node._host.backend))
+        _HostSpans(tracer, meter, node._host, node.name).wrap()
+        _HostReadings(meter, node.name, node._host)
     else:
         node.with_services(attach_member)
 
@@ -110,12 +129,7 @@ class _Spans:
         self._rpc: RpcEndpoint = router.site.rpc
         self._call_plainly = self._rpc.call
         self._member = {"cache.member": member}
-        self._durations = meter.create_histogram(
-            "cache.operation.duration",
-            "s",
-            "Time that a caller waited for an operation, including retries.",
-            explicit_bucket_boundaries_advisory=BOUNDS,
-        )
+        self._durations = _durations(meter)
 
     def wrap(self) -> None:
         """Replace the methods on these instances."""
@@ -173,6 +187,53 @@ class _Spans:
         return span
 
 
+class _HostSpans:
+    """Makes the spans of the operations that this process applies to the store of its host."""
+
+    def __init__(self, tracer: trace.Tracer, meter: metrics.Meter, host: Host, member: str) -> None:
+        self._tracer = tracer
+        self._backend = host.backend
+        self._run_plainly = host.backend.run
+        self._member = {"cache.member": member}
+        self._durations = _durations(meter)
+
+    def wrap(self) -> None:
+        """Replace the method on this backend, and in the handles that have bound it."""
+        self._backend.run = self._run  # type: ignore[method-assign]  # Only this backend pays.
+        for handle in self._backend.tally.handles():
+            if isinstance(handle, Handle) and handle._edit == self._run_plainly:
+                handle._edit = self._run
+
+    async def _run(self, operation: Operation[Any]) -> Any:
+        map_name, key, _ = operation.at
+        if not key or HIDDEN in map_name:
+            return await self._run_plainly(operation)
+        name, began = HOST_OPERATIONS.get(type(operation), "call"), self._backend.monotonic()
+        attributes, span = {**self._member, "cache.operation": name}, None
+        if trace.get_current_span().is_recording():
+            named = {**self._member, "cache.map": map_name}
+            span = self._tracer.start_span(f"cache.{name}", attributes=named)
+        failure = None
+        try:
+            return await self._run_plainly(operation)
+        except Exception as error:
+            failure, attributes["error.type"] = error, type(error).__name__
+            raise
+        finally:
+            self._durations.record(self._backend.monotonic() - began, attributes)
+            if span is not None:
+                _end(span, failure)
+
+
+def _durations(meter: metrics.Meter) -> metrics.Histogram:
+    return meter.create_histogram(
+        "cache.operation.duration",
+        "s",
+        "Time that a caller waited for an operation, including retries.",
+        explicit_bucket_boundaries_advisory=BOUNDS,
+    )
+
+
 def _traced(request: Request, span: trace.Span) -> Request:
     """Return the request with the span's id. A large one stays plain, so that it cannot outgrow a limit."""
     carrier: dict[str, str] = {}
@@ -210,7 +271,9 @@ class _Readings:
         self._latest: dict[str, list[metrics.Observation]] = {}
         by_map = [(one.name, one.kind, one.meaning) for one in BY_MAP.values()]
         counters = [(name, "counter", meaning) for name, (meaning, _) in COUNTERS.items()]
-        gauges = [(name, "gauge", meaning) for name, (meaning, _) in GAUGES.items()]
+        gauges = [
+            (name, "gauge", meaning) for name, (meaning, _) in {**GAUGES, **HOST_GAUGES}.items()
+        ]
         for name, kind, meaning in (*by_map, *counters, *gauges):
             callbacks = [partial(self._observe, name)]
             if kind == "gauge":
@@ -218,24 +281,47 @@ class _Readings:
             else:
                 meter.create_observable_counter(f"cache.{name}", callbacks, description=meaning)
 
-    def _observe(self, name: str, _: metrics.CallbackOptions) -> Iterable[metrics.Observation]:
+    def _observe(
+        self, name: str, options: metrics.CallbackOptions
+    ) -> Iterable[metrics.Observation]:
         return self._latest.get(name, ())
 
     async def follow(self, monitoring: Monitoring) -> None:
         """Copy the readings until the node closes."""
         try:
             while True:
-                report = monitoring.readings()
-                latest = {
-                    name: [metrics.Observation(value, self._member)]
-                    for name, value in (report["counters"] | report["gauges"]).items()
-                }
-                for field, one in BY_MAP.items():
-                    latest[one.name] = [
-                        metrics.Observation(counts[field], {**self._member, "cache.map": name})
-                        for name, counts in report["maps"].items()
-                    ]
-                self._latest = latest
+                self._copy(monitoring.readings())
                 await asyncio.sleep(INTERVAL)
         finally:
             self._latest = {}
+
+    def _copy(self, report: MetricsReport) -> None:
+        latest = {
+            name: [metrics.Observation(value, self._member)]
+            for name, value in (report["counters"] | report["gauges"]).items()
+        }
+        for field, one in BY_MAP.items():
+            latest[one.name] = [
+                metrics.Observation(counts[field], {**self._member, "cache.map": name})
+                for name, counts in report["maps"].items()
+            ]
+        self._latest = latest
+
+
+class _HostReadings(_Readings):
+    """Reads the store of a host in the exporter's own thread, so that an idle process does no work."""
+
+    def __init__(self, meter: metrics.Meter, member: str, host: Host) -> None:
+        self._reports = Reports(host)
+        self._now = host.backend.monotonic
+        self._copy_at = -math.inf
+        super().__init__(meter, member)
+
+    def _observe(
+        self, name: str, options: metrics.CallbackOptions
+    ) -> Iterable[metrics.Observation]:
+        if self._now() >= self._copy_at:
+            self._latest, self._copy_at = {}, self._now() + INTERVAL
+            with suppress(CacheError):  # The cache is closed, or its store cannot be read.
+                self._copy(self._reports.readings())
+        return super()._observe(name, options)

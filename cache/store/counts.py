@@ -61,6 +61,10 @@ class Tally:
         """Include a handle's calls while it lives. It must `add` its last ones itself."""
         self._handles.add(weakref.ref(handle, self._handles.discard))
 
+    def handles(self) -> list[Counting]:
+        """Return the handles that live."""
+        return [one for reference in self._handles.copy() if (one := reference()) is not None]
+
     def add(self, name: str, calls: Calls) -> None:
         """Keep calls for the next `take`."""
         if any(calls):
@@ -68,9 +72,8 @@ class Tally:
 
     def take(self) -> dict[str, Calls]:
         """Return the new calls of each map. Only one thread at a time may do this."""
-        for reference in self._handles.copy():
-            if (handle := reference()) is not None:
-                self.add(handle.name, handle._take_calls())
+        for handle in self.handles():
+            self.add(handle.name, handle._take_calls())
         sums: dict[str, Calls] = {}
         for _ in range(len(self._added)):
             name, calls = self._added.popleft()
