@@ -30,9 +30,9 @@ from cache.cli.serving import node
 def cli(context: click.Context, /, app: str | None, directory: str | None) -> None:
     """Run a member of a cache cluster, or talk to one."""
     command = context.invoked_subcommand
-    if app and not directory and command == "runs":
-        raise click.UsageError(f"write `cache runs COMMAND --app cluster://siblings/{app}`")
-    if (app or directory) and command in ("node", "demo", "runs", "check"):
+    if directory and not app:
+        raise click.UsageError("--directory needs --app, the name of the application")
+    if (app or directory) and command in ("node", "demo", "check"):
         raise click.UsageError(f"{command} has its own options; see `cache {command} --help`")
 
 

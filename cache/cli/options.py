@@ -41,8 +41,7 @@ class Target:
     @property
     def url(self) -> str | None:
         """The URL of the application's siblings; None without an application."""
-        query = f"?{urlencode({'directory': self.directory})}" if self.directory else ""
-        return self.app and f"cluster://siblings/{self.app}{query}"
+        return self.app and siblings_url(self.app, self.directory)
 
     def find(self) -> tuple[list[str], str | None]:
         """Return the addresses to try now, and the secret."""
@@ -90,6 +89,12 @@ class Target:
                 " CACHE_SECRET and omit --secret"
             )
         return f"cannot connect to {self.name}: {reason.replace(f'{self.at}: ', '')}"
+
+
+def siblings_url(app: str, directory: str | None) -> str:
+    """Return the URL for --app and --directory."""
+    query = f"?{urlencode({'directory': directory})}" if directory else ""
+    return f"cluster://siblings/{app}{query}"
 
 
 def app_options(command: F) -> F:

@@ -48,7 +48,8 @@ class NodeProcess:
         self._watch_signals(node, scope)
         try:
             await node.start()
-            if self._config.data and self._config.limits.memory_bytes_max is None:
+            has_limit = self._config.is_one_host or self._config.limits.memory_bytes_max
+            if self._config.data and not has_limit:
                 logger.warning(
                     "node.no_memory_limit: this member grows until the system kills it, unless entries"
                     " expire; pass --memory, such as half of the container's limit"

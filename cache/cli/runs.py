@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from cache.cli.options import json_option
+from cache.cli.options import json_option, siblings_url
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run, say, say_json, warn
 from cache.cli.tables import duration, local_time, table
 from cache.errors import ConfigError
@@ -60,13 +60,23 @@ def load_app(_: object, __: object, name: str) -> App:
     return app
 
 
+def _chosen_app(context: click.Context, option: click.Parameter, name: str | None) -> App:
+    """Return the app of this option, else that of `cache --app NAME runs`, else that of CACHE_APP."""
+    before = context.find_root().params
+    is_typed = context.get_parameter_source("app") is click.core.ParameterSource.COMMANDLINE
+    if before.get("app") and not is_typed:
+        name = siblings_url(before["app"], before["directory"])
+    if name is None:
+        raise click.MissingParameter(ctx=context, param=option)
+    return load_app(context, option, name)
+
+
 app_option = click.option(
     "--app",
     envvar="CACHE_APP",
     show_envvar=True,
-    required=True,
     metavar="URL|MODULE:NAME",
-    callback=load_app,
+    callback=_chosen_app,
     help="The application, such as cluster://siblings/shop or shop.jobs:app.",
 )
 

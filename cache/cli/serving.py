@@ -86,7 +86,7 @@ def _discovery(_: object, __: object, text: str | None) -> dict[str, str]:
 @click.option(
     "--memory",
     metavar="SIZE",
-    help="Memory for entries, such as 512MiB; the oldest are evicted above it.  [default: no limit]",
+    help="Memory for entries, such as 512MiB; above it, some are evicted.  [default: no limit in a cluster]",
 )
 @click.option(
     "--advertise", metavar="HOST:PORT", help="Where others reach this node, if not at --bind."

@@ -53,8 +53,7 @@ class Visit:
     async def drain(self, *, timeout: float) -> NoReturn:
         """Raise `ConfigError`, because the entries are in no process."""
         raise ConfigError(
-            f"{self._host.app} runs on one host, so there is nothing to drain; stop its processes in"
-            " any way, and the entries stay"
+            f"{self._host.app} runs on one host, so there is nothing to drain; stop its processes"
         )
 
     @contextmanager

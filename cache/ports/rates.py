@@ -25,29 +25,27 @@ class _Look(NamedTuple):
 
 
 class Rates:
-    """Remembers the first look of the two latest steps."""
+    """Remembers the first look of the two latest steps. Any thread may look."""
 
     def __init__(self) -> None:
-        self._looks: deque[_Look] = deque(maxlen=2)
+        self._looks: tuple[_Look, ...] = ()
         self.trends: deque[TrendStep] = deque(maxlen=STEPS)
         """The finished steps, oldest first."""
 
     def look(self, now: float, maps: Mapping[str, MapCensus]) -> tuple[float, dict[str, MapCounts]]:
-        """Return the seconds since an earlier look, up to 15, and the counts of that time."""
-        new = _Look(now, maps)
-        if self._looks and not 0 <= new.step - self._looks[-1].step <= 1:
-            self._looks.clear()
+        """Return the seconds since an earlier look, up to 10, and the counts of that time."""
+        new, looks = _Look(now, maps), self._looks
+        if not looks or abs(new.step - looks[-1].step) > 1:
+            looks = (new,)
             self.trends.clear()
-        if not self._looks:
-            self._looks.append(new)
-        elif new.step > (last := self._looks[-1]).step:
+        elif new.step > (last := looks[-1]).step:
             scale = STEP / max(1.0, now - last.at)
             reads = {name: one["hits"] + one["misses"] for name, one in _since(last, new).items()}
             scaled = {name: round(count * scale) for name, count in reads.items()}
             self.trends.append((last.step, empty(), scaled))
-            self._looks.append(new)
-        first = self._looks[0]
-        return max(0.0, now - first.at), _since(first, new)
+            looks = (last, new)
+        self._looks = looks
+        return max(0.0, now - looks[0].at), _since(looks[0], new)
 
 
 def counts_of(now: MapCensus, earlier: MapCensus | None = None) -> MapCounts:

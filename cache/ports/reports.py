@@ -6,8 +6,10 @@ import math
 import socket
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+from weakref import WeakKeyDictionary
 
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.histogram import empty
 from cache.cluster.monitoring.observer import Observer
@@ -27,9 +29,10 @@ from cache.features.entries.options import format_version
 from cache.ports.census import take_census
 from cache.ports.rates import Rates, counts_of
 from cache.store.files import Files
-from cache.store.header import BORN_AT
+from cache.store.header import BORN_AT, LIFETIME
 from cache.store.rows import VERSIONS_PER_SECOND
 from cache.store.settings import AT, ReadSettings
+from cache.threads import singleton
 
 if TYPE_CHECKING:
     from cache.backends.host import Host
@@ -42,7 +45,7 @@ PINNED_SHARE_FULL: Final = 0.85
 
 
 def observer_of(host: Host) -> Observer:
-    """Return an observer of a host. It has rates from its second look on."""
+    """Return an observer of a host. Rates are None at the first look."""
     reports = Reports(host)
 
     async def query(_: Address, what: str) -> object:
@@ -56,6 +59,11 @@ def report(host: Host, what: str) -> Any:  # Any: MessagePack values
     return Reports(host).report(what)
 
 
+@singleton
+def _rates() -> WeakKeyDictionary[Host, Rates]:
+    return WeakKeyDictionary()
+
+
 class Reports:
     """Answers for a host as a member does for itself."""
 
@@ -63,7 +71,7 @@ class Reports:
         self._host = host
         self._backend = host.backend
         self._name = host.config.name or socket.gethostname()
-        self._rates = Rates()
+        self._rates = _rates().setdefault(host, Rates())
 
     def report(self, what: str) -> Any:  # Any: MessagePack values
         """Return the report that `what` names; see `Node.inspect`.
@@ -84,10 +92,19 @@ class Reports:
             "metrics": self.readings,
             "table": lambda: {"rows": [[0, [self._name], []]]},
             "explain": lambda: self._explain(rest),
+            "consensus": self._refuse_groups,
         }
         if topic not in reports:
             raise ConfigError(f"{self._host.app} runs on one host, which has no report on {topic}")
         return reports[topic]()
+
+    def _refuse_groups(self) -> NoReturn:
+        siblings, place = self._host.config.discovery, self._backend.store.place
+        assert isinstance(siblings, Siblings), "only siblings share a store"
+        assert place is not None, "a host's store has files"
+        link = place.meeting.with_name(siblings.log_link().name)
+        log = f"; its processes share the log in {link.resolve()}" if link.exists() else ""
+        raise ConfigError(f"{self._host.app} runs on one host, which has no Raft groups{log}")
 
     def _files(self) -> Files:
         drive(self._backend.run(ReadSettings(AT)))  # It opens the store, and adopts its settings.
@@ -180,6 +197,7 @@ class Reports:
                 "evicted": total.totals.evicted,
                 "expired": total.totals.expired,
                 "queued": total.queued,
+                "outlasts_processes": self._files().header.times[LIFETIME] > 0,
             },
             "admit": "all",
             "awaits_approval": False,

@@ -125,7 +125,7 @@ def test_a_bad_address_or_secret_is_wrong_usage(command: str, option: str) -> No
         (["node", "--discovery", "cache.prod"], "dns:NAME:PORT"),
         (["demo", "--keys", "0"], "--keys"),
         (["--app", "shop", "maps", "--at", "127.0.0.1:1"], "only one"),
-        (["--app", "shop", "drain"], "--at"),
+        (["--app", "shop", "--directory", "absent", "drain"], "--at"),
         (["--app", "shop", "node"], "cache node --help"),
         (["--app", "../shop", "maps"], "../shop"),
         (["maps", "--directory", "here"], "--app"),

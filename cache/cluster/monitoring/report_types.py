@@ -86,6 +86,8 @@ class StoreReport(TypedDict):
     """Entries that the store has lost since it began."""
     queued: Count
     """Writes that wait for their database."""
+    outlasts_processes: bool
+    """False with `dump_lifetime=none`."""
 
 
 class ViewReport(TypedDict):

@@ -457,6 +457,8 @@ def _voters_stopped(group: GroupRow, stops: list[list[ViewedMember]]) -> int:
 
 def _restart_host(view: ViewReport) -> RestartAdvice:
     why = "The entries stay in the store, however the processes stop."
+    if not view["store"]["outlasts_processes"]:
+        why = "Keep one process running, because with dump_lifetime=none the entries end with the last."
     return {"safe": True, "next": view["seen_by"], "command": None, "why": why}
 
 

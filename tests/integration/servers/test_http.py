@@ -127,7 +127,14 @@ async def test_a_new_member_is_ready_once_the_partitions_have_moved(
                 await status_becomes(new.http_address, "/readyz", 200)
 
 
+@pytest.fixture
+def siblings_are_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let siblings run a member each, as they do with `peers`."""
+    monkeypatch.setattr(Siblings, "shares_a_store", False)
+
+
 @pytest.mark.parametrize(("hostname", "status"), [("old", 200), ("new", 503)])
+@pytest.mark.usefixtures("siblings_are_members")
 async def test_only_a_worker_of_the_same_pod_is_ready_while_partitions_move(
     tmp_path: Path, hostname: str, status: int
 ) -> None:
@@ -185,11 +192,11 @@ async def test_a_leaving_member_is_not_ready(monkeypatch: pytest.MonkeyPatch) ->
     assert [200, 503] == seen
 
 
+@pytest.mark.usefixtures("siblings_are_members")
 async def test_siblings_share_the_port_and_report_together(tmp_path: Path) -> None:
     address = free_address()
     config = siblings_config("d1", discovery=Siblings("d1", tmp_path), http_bind=address)
-    async with AsyncExitStack() as stack:
-        first, second = [await stack.enter_async_context(Node(config)) for _ in range(2)]
+    async with Node(config) as first, Node(config) as second:
         await second.map("users").get("nobody")
 
         text = (await fetch(address, "/metrics")).text

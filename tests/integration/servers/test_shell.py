@@ -14,9 +14,8 @@ from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
 from cache.cli.options import Target
-from cache.cluster import ClusterConfig, LimitsConfig, Node, Siblings, siblings_config
+from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.monitoring.meter import MAPS_MAX
-from cache.cluster.monitoring.view_types import RestartAdvice
 from cache.cluster.opened import ClusterCache
 from cache.errors import OperationTimeoutError, UnavailableError
 from tests.integration.waiting import eventually
@@ -37,7 +36,11 @@ async def settled(*nodes: Node) -> None:
 
 
 @pytest.fixture
-async def shop(tmp_path: Path) -> AsyncIterator[tuple[Node, Node, tuple[str, ...]]]:
+async def shop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[Node, Node, tuple[str, ...]]]:
+    """Two siblings that are members, as with `peers`."""
+    monkeypatch.setattr(Siblings, "shares_a_store", False)
     config = siblings_config("shop", discovery=Siblings("shop", str(tmp_path)), partition_count=16)
     async with Node(config) as one, Node(config) as other:
         await settled(one, other)
@@ -239,36 +242,6 @@ async def test_a_worker_keeps_its_process_id_while_it_is_silent_and_when_it_is_d
             await eventually(lambda: is_shown("dead"), within=30, what="dead, with its id")
 
 
-@pytest.mark.slow
-async def test_full_siblings_are_told_that_a_restart_may_evict(tmp_path: Path) -> None:
-    config = siblings_config(
-        "shop",
-        discovery=Siblings("shop", str(tmp_path)),
-        partition_count=16,
-        limits=LimitsConfig(memory_bytes_max=150_000),
-        dump_lifetime=None,
-        leave_timeout=1,
-    )
-    async with Node(config) as one, Node(config) as two, Node(config) as three:
-        await settled(one, two, three)
-        await one.map("users").set_many(dict.fromkeys(range(150), b"x" * 1000))
-
-        async def may_restart() -> bool:
-            answers.append((await one.observer().overview())["restart"])
-            return answers[-1]["safe"]
-
-        answers: list[RestartAdvice] = []
-        await eventually(may_restart, within=30, what="a safe restart")
-
-        assert (True, True) == ("evict" in answers[-1]["why"], "one by one" in answers[-1]["why"])
-
-
-async def test_the_name_of_an_application_before_runs_is_answered_with_its_url() -> None:
-    result = await cache("--app", "shop", "runs", "list")
-
-    assert (2, True) == (result.exit_code, "--app cluster://siblings/shop" in result.stderr)
-
-
 async def test_a_death_is_shown_at_an_address() -> None:
     settings = ClusterConfig.local(name="ada", zone="z1", host="h1", partition_count=16)
     async with Node(settings) as ada:
@@ -302,7 +275,7 @@ async def test_a_death_is_shown_at_an_address() -> None:
 async def test_an_application_that_does_not_run_is_named(tmp_path: Path, command: str) -> None:
     result = await cache("--app", "shop", "--directory", str(tmp_path), command)
 
-    assert (3, True) == (result.exit_code, "cluster://siblings/shop is running" in result.stderr)
+    assert (3, True) == (result.exit_code, "cluster://siblings/shop has no store" in result.stderr)
 
 
 async def test_the_dashboard_refuses_a_short_token(tmp_path: Path) -> None:
