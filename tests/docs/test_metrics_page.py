@@ -21,6 +21,7 @@ from cache.cluster.monitoring.readings import (
     COUNTERS,
     DURATIONS,
     GAUGES,
+    HOST_GAUGES,
     Reading,
     describe,
 )
@@ -41,14 +42,15 @@ TOTALS: Final = (
 
 def page() -> str:
     groups: dict[str, list[Reading]] = defaultdict(list)
-    for one in (*BY_TASK.values(), *ALL):
+    for one in (*BY_TASK.values(), *(describe(one, "gauge") for one in HOST_GAUGES), *ALL):
         groups[one.name.partition(".")[0]].append(one)
     lines = [
         PAGE.read_text().partition("-->\n")[0] + "-->",
         "",
         "In `/metrics`, the counter `rpc.calls` is `cache_rpc_calls_total`, and the gauge `rpc.links` is",
         "`cache_rpc_links`. Each has the label `member`. Those of `map` and `call` also have `map`,",
-        "and are not in `stats()`. Counters start at 0 with each member. Those of `runs` have only `task`.",
+        "and are not in `stats()`. Counters start at 0 with each member, or with the store of one host.",
+        "Those of `runs` have only `task`.",
     ]
     for group, readings in groups.items():
         lines += ["", f"### {group}", "", "| reading | kind | meaning | when it rises |"]
