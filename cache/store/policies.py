@@ -42,9 +42,9 @@ class MapPolicy:
     A map uses the policy of its exact name, then those of matching patterns (`*`, `?`, `[…]`), longest first.
     A field left at `DEFAULT` inherits from the next of these policies, and is unlimited if none sets it.
 
-    The owner of a key applies the policy, so it is the same for every caller. Give every member the same
-    `maps`. If they differ, an entry gets its `ttl` from the member that owned it when it was written, and
-    everything else from its current owner.
+    A policy is the same for every caller. On one host, that of the newest process holds. In a cluster, give
+    every member the same `maps`. If they differ, an entry gets its `ttl` from the member that owned it when
+    it was written, and everything else from its current owner.
     """
 
     ttl: Ttl = DEFAULT
@@ -58,8 +58,8 @@ class MapPolicy:
     """
 
     max_bytes: Inherited = DEFAULT
-    """Memory for this map on each member, including backups, tombstones and 300 bytes of overhead per entry.
-    The latest write of each owner always stays.
+    """Memory for this map on each member, including backups and the overhead of each entry. The latest write
+    always stays.
     """
 
     max_entries: Inherited = DEFAULT
@@ -68,8 +68,8 @@ class MapPolicy:
     """
 
     eviction: str | Default = DEFAULT
-    """Eviction policy. "oldest", the default, evicts the least recently written entry and adds no cost to
-    reads. "lru" approximates LRU: it skips entries that were read since it last considered them.
+    """Eviction policy. "lru" spares entries that were read recently, and is the default on one host.
+    "oldest" evicts the least recently written entries, and is the default in a cluster.
     """
 
     def __post_init__(self) -> None:

@@ -287,6 +287,7 @@ class Store:
             if self.files.pid != os.getpid():
                 # SQLite would take the parent's locks for its own while one connection stays open.
                 self._close_files()
+                _inherited().append(files)
                 self.files = Files(None, self._monotonic, files.settings.origin)
                 self.files.is_closed = self.place is not None
                 for user in self._users:
@@ -307,9 +308,8 @@ class Store:
             raise kind(f"the cache's folder cannot be used: {error}") from error
         if not place.is_visit:
             life.header.times[LIFETIME] = place.lifetime or 0.0
-        if life.home != place.meeting.resolve():
-            atexit.unregister(self._close_at_exit)
-            atexit.register(self._close_at_exit)
+        atexit.unregister(self._close_at_exit)
+        atexit.register(self._close_at_exit)
         self.files = Files(life, self._monotonic, life.origin)
         self._settings_seen = -1
         return self.files
@@ -363,9 +363,10 @@ class Store:
             files.life.close()
 
     def _close_at_exit(self) -> None:
-        """Seal a store in a `data_dir`, because most applications never close their cache."""
+        """Start the store's lifetime, and seal it, because most applications never close their cache."""
         if not self._thread.is_inside and self.files.pid == os.getpid():
             with self._opening:
+                self._publish(*self._users)
                 self._close_files()
 
     def notice_fork(self) -> None:
@@ -401,6 +402,12 @@ def open_homes() -> set[Path]:
 @singleton
 def _stores() -> dict[Path, Store]:
     return {}
+
+
+@singleton
+def _inherited() -> list[Files]:
+    """Keep the parent's files from collection: `mmap` would close a number that a daemon has reused."""
+    return []
 
 
 def _is_released(lock: threading.Lock) -> bool:

@@ -5,6 +5,8 @@ import os
 import random
 import shutil
 import stat
+import subprocess
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -216,6 +218,15 @@ def test_a_store_that_nobody_has_opened_for_its_lifetime_is_gone(url):
 
     with SyncCache.open(url) as shop:
         assert shop.get("key") is None
+
+
+def test_the_lifetime_begins_when_an_idle_process_exits(url):
+    url += "&dump_lifetime=2s"
+    script = f"import cache, time; shop = cache.SyncCache.open({url!r}); shop.set('key', 1); time.sleep(2)"
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+    with SyncCache.open(url) as shop:
+        assert 1 == shop.get("key")
 
 
 def list_files(_, folder):
