@@ -11,7 +11,6 @@ A *life* of the store ends when its header is unlinked. The next one begins empt
 
 from __future__ import annotations
 
-import fcntl
 import math
 import os
 import shutil
@@ -42,6 +41,9 @@ from cache.store.header import (
 from cache.store.private import make_private_folder, network_namespace, private_runtime_folder
 from cache.store.seats import Seats
 from cache.store.shards import BusyError, create_shards
+
+with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory.
+    import fcntl
 
 logger = GuardedLogger(__name__)
 

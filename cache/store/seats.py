@@ -5,14 +5,17 @@ Closing any descriptor of a file drops a process's locks on it. So only one `Sea
 
 from __future__ import annotations
 
-import fcntl
 import os
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from cache.errors import OverloadedError
 from cache.store.header import PROCESSES_MAX, Header
+
+with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory.
+    import fcntl
 
 DOOR: Final = PROCESSES_MAX
 """The byte that each process locks, shared, from before it looks at the files until it leaves."""

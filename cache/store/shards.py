@@ -8,7 +8,6 @@ A call checks after its commit or read that its generation is not retired, so th
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shutil
 import sys
@@ -22,6 +21,9 @@ import apsw
 from cache.store.header import Header
 from cache.store.operation import SHARDS
 from cache.store.schema import SCHEMA
+
+with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory.
+    import fcntl
 
 FILE: Final = "rows.sqlite"
 FILES: Final = frozenset({FILE, f"{FILE}-wal", f"{FILE}-shm"})
