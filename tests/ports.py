@@ -12,6 +12,7 @@ import re
 import socket
 import tempfile
 import zlib
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -40,6 +41,12 @@ def free_ports(count: int, host: str = "127.0.0.1") -> range:
         if len(ports) == count and all(_is_free(host, port) for port in ports):
             return ports
     raise OSError(f"{host} has no {count} free ports from {PORTS[0]} to {PORTS[-1]}")
+
+
+@cache
+def host_address(folder: Path | str) -> str:
+    """Return a value of `advertise` for the siblings in `folder`. With it, each of them runs a member."""
+    return f"127.0.0.1:{free_port()}"
 
 
 def _is_free(host: str, port: int) -> bool:

@@ -54,11 +54,6 @@ STORE_CALLS_TIMEOUT: Final = 3.0
 STARTER_TIMEOUT: Final = 2.0
 """Seconds that a leave waits for the next starting process, to hand over to it."""
 
-RELOAD_TIMEOUT: Final = 7.0
-"""Seconds that siblings which close together wait for the next process, if the remaining ones would evict.
-In a reload, the new workers first import the application. Docker kills a container after 10 s.
-"""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainReceipt:
@@ -265,11 +260,11 @@ class Leaving:
         """In a full stop, send the table to the dropped backups. With stores, send it to all leaving members.
 
         A backup that has missed its removal would otherwise take over, and migrate its outdated replica to a
-        joining member. On a single host, that member finds this one's dump instead.
+        joining member.
         """
         replication = self._replication
         timeout = deadline - replication.clock.monotonic()
-        if is_last and timeout > 0 and not self._finder.is_only_host:
+        if is_last and timeout > 0:
             await replication.partitions.deliver_table(replication.dropped_backups(), timeout)
         if replication.config.stores and not self.has_successor():
             await replication.partitions.share_table()
@@ -327,7 +322,7 @@ class Leaving:
         if footprint.members_needed(config, replaced=footprint.member_count) == 1:
             return
         before: set[MemberId] = set()
-        changed_at, timeout = clock.monotonic(), STARTER_TIMEOUT
+        changed_at = clock.monotonic()
         while True:
             closing = await self._dumps.closing_members()
             staying = self._staying().keys() - closing.keys()
@@ -342,9 +337,7 @@ class Leaving:
                 return
             if staying != before or (awaits_flush and not staying):
                 before, changed_at = staying, now
-            if closing and self._finder.is_only_host:
-                timeout = RELOAD_TIMEOUT
-            if now >= min(deadline, changed_at + timeout):
+            if now >= min(deadline, changed_at + STARTER_TIMEOUT):
                 break
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._replication.budget.remove_share_floor()

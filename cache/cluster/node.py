@@ -382,7 +382,7 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         return JoinRules(
             may_form_cluster=not self._is_beside_port,
             awaits_contact_after_refusal=may_miss_peers and bool(worker.config.peers),
-            needs_callback=not (is_visitor or self._finder.is_only_host),
+            needs_callback=not is_visitor,
             is_on_only_listed_host=is_only_listed(worker._finder.host_member),
             has_recent_dump=partial(
                 has_recent_dump, worker.config, self._environment, worker._finder

@@ -293,7 +293,6 @@ def _membership(context: NodeContext) -> MembershipService:
     )
     rpc.on_refused, rpc.on_lost = membership.report_refused, membership.report_lost
     rpc.detours.members = membership.other_addresses
-    rpc.detours.is_enabled = not context.finder.is_only_host
     return membership
 
 
@@ -311,7 +310,7 @@ def _replicating(context: NodeContext, partitions: PartitionService, clock: Cloc
     )
     handover = Handover(service)
     commits = Commits(service, Sender(service, handover, metrics), metrics)
-    holder = Holder(service, handover, metrics, is_only_host=context.finder.is_only_host)
+    holder = Holder(service, handover, metrics)
     repair = Repair(replication=service, commits=commits, rng=rng, metrics=metrics)
     return _Replicating(
         service, commits, handover, Upkeep(service, commits, holder, metrics), repair
@@ -459,7 +458,6 @@ def _dumps(
     folder = DumpFolder(
         config=context.config,
         locate=lambda: dump_folders(context.config, context.environment, context.finder),
-        is_only_host=context.finder.is_only_host,
         boot=context.environment.clock_origin,
         clock=context.environment.clock,
         replication=replication,

@@ -18,13 +18,13 @@ from fastapi import Depends, FastAPI
 import cache
 from cache.integrations.fastapi import limiter
 
-shop = cache.open("cluster://siblings/fastapi-shop")
+shop = cache.open(os.environ.get("CACHE_URL", "cluster://siblings/fastapi-shop"))
 prices, reports = shop.namespace("prices"), shop.namespace("reports")
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    """Each worker is a member as long as it serves."""
+    """Open and close the cache. Only a `CACHE_URL` with `peers` needs this."""
     async with shop:
         yield
 
@@ -58,11 +58,5 @@ async def get_report(name: str) -> dict[str, Any]:
 
 @app.get("/health")
 async def health() -> dict[str, Any]:
-    """Report how many workers share the cache, and whether each key has all its replicas."""
-    stats = shop.node.stats()
-    return {
-        "worker": os.getpid(),
-        "members": stats.members,
-        "whole": stats.under_replicated == 0,
-        "unix_streams": stats.readings.get("streams.unix", 0),
-    }
+    """Name the worker that has answered."""
+    return {"worker": os.getpid()}

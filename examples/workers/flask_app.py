@@ -1,12 +1,10 @@
 """Four workers, one cache: `gunicorn -w 4 --preload flask_app:app`.
 
-gunicorn loads the application before it forks the workers. Each worker joins the cluster on its first
-request, and leaves when it exits.
+The cache outlives the workers, so a reload or a crash keeps its entries.
 """
 
 from __future__ import annotations
 
-import asyncio
 import os
 import time
 from typing import Any
@@ -17,9 +15,9 @@ from flask_caching import Cache
 from cache import SyncCache
 
 app = Flask(__name__)
-URL = "cluster://siblings/flask-shop/prices"
+URL = os.environ.get("CACHE_URL", "cluster://siblings/flask-shop/prices")
 prices = Cache(app, config={"CACHE_TYPE": "cache.integrations.flask.Cache", "CACHE_URL": URL})
-shop = SyncCache.shared(URL)  # The same member, for the calls that Flask-Caching lacks.
+shop = SyncCache.shared(URL)  # The same cache, for the calls that Flask-Caching lacks.
 
 
 @app.put("/prices/<item>")
@@ -48,12 +46,6 @@ def get_report(name: str) -> dict[str, Any]:
 
 @app.get("/health")
 def health() -> dict[str, Any]:
-    """Report how many workers share the cache, and whether each key has all its replicas."""
-    shop.exists("any")  # The first call of a worker makes it a member.
-
-    async def look() -> dict[str, Any]:
-        stats = shop.cache.node.stats()
-        return {"members": stats.members, "whole": stats.under_replicated == 0}
-
-    seen = asyncio.run_coroutine_threadsafe(look(), shop.cache.loop).result()
-    return {"worker": os.getpid(), **seen}
+    """Check that the cache responds, and name the worker that has answered."""
+    shop.exists("any")
+    return {"worker": os.getpid()}

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
+from cache.cluster.membership.joining import Joiner
 from cache.cluster.node import Node
-from cache.testing import TestCluster
+from cache.testing import TestCluster, run_cluster
+from tests.ports import host_address
 
 
 def node_of(cluster: TestCluster, index: int) -> Node:
@@ -79,6 +83,39 @@ async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
     for index in range(count):
         await cluster.add_member(dump_dir=str(folder / str(index)))
     await cluster.wait_for_convergence()
+
+
+@contextmanager
+def first_host_folder() -> Iterator[Path]:
+    """Yield a folder for siblings at its `host_address`, who do not wait for other hosts to dial them.
+
+    The path is short, because that of a Unix socket has 107 bytes.
+    """
+    must_be_found = Joiner._must_be_found
+
+    def unless_first(joiner: Joiner) -> bool:
+        return joiner._config.advertise != host_address(folder) and must_be_found(joiner)
+
+    with tempfile.TemporaryDirectory(prefix="pc") as made:
+        folder = Path(made)
+        with patch.object(Joiner, "_must_be_found", unless_first):
+            yield folder
+
+
+def run_on_workers(
+    scenario: Callable[[TestCluster], Awaitable[None]],
+    folder: Path,
+    count: int = 2,
+    **settings: Any,
+) -> None:  # Any: field values
+    """Run `scenario` on `count` members that share a folder for dumps, and each have every key."""
+
+    async def settle_and_run(cluster: TestCluster) -> None:
+        await cluster.sleep(2.0)
+        await scenario(cluster)
+
+    settings |= {"dump_dir": str(folder), "partition_count": 6, "replica_count": count}
+    run_cluster(settle_and_run, size=count, **settings)
 
 
 def replicas_of_first(cluster: TestCluster) -> list[int]:

@@ -76,6 +76,10 @@ class Worker:
         assert self.node is not None
         return sorted(member.id for member in self.node.members())
 
+    async def data_members(self) -> list[str]:
+        assert self.node is not None
+        return sorted(member.id for member in self.node.members() if member.holds_data)
+
     async def set(self, key: str, value: Any) -> None:  # Any: JSON
         assert self.node is not None
         await self.node.map("m").set(key, value)

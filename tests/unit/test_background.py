@@ -100,7 +100,7 @@ def test_a_member_rejects_settings_with_which_uwsgi_skips_atexit(
     monkeypatch.setitem(sys.modules, "uwsgi", module)
 
     with pytest.raises(ConfigError, match=named):
-        SyncCache.open("cluster://siblings/shop")
+        SyncCache.open("cluster://127.0.0.1:0/shop")
 
 
 def test_an_app_without_a_cluster_accepts_those_settings(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -469,7 +469,7 @@ class ClusterConfig:
     @property
     def is_one_host(self) -> bool:
         """Whether these are siblings that no other host can reach. They share a store, and run no member."""
-        is_reachable = self.peers or self.advertise or self.bind != "127.0.0.1:0"
+        is_reachable = self.peers or self.advertise or parse_address(self.bind)[1]
         return getattr(self.discovery, "shares_a_store", False) and not is_reachable
 
     def with_changes(self, **changes: Any) -> ClusterConfig:  # Any: field values

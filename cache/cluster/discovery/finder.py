@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -92,33 +92,12 @@ class Finder:
         """Settings of the member that represents this host, or None."""
         return self._presence.host_member
 
-    @property
-    def is_only_host(self) -> bool:
-        """Whether all members are siblings, because this host has no address for other hosts."""
-        return self.stream_paths is not None and self.host_member is None
-
     def rescan(self) -> bool:
-        """Update the result of `running`; return False if no file descriptor was free for that."""
+        """Read the siblings' files again; return False if no file descriptor was free for that."""
         try:
             return self._presence.rescan()
         except (OSError, ConfigError):
-            return True  # Waiting would not help, and `running` logs the error.
-
-    def running(self) -> dict[Address, int]:
-        """Return this host's running members with their table versions, or none if that lookup fails."""
-        try:
-            return self._presence.running()
-        except (OSError, ConfigError) as error:
-            logger.debug("discovery.failed presence=%r error=%r", self._presence, error)
-            return {}
-
-    def record_table(self, version: int) -> None:
-        """Notify the discovery that the node begins to use a partition table."""
-        self._presence.record_table(version)
-
-    def mark_replaced(self, versions: Mapping[Address, int]) -> None:
-        """Keep the starts on this host from waiting for paused members; see `Presence.mark_replaced`."""
-        self._presence.mark_replaced(versions)
+            return True  # Waiting would not help.
 
     def hold_starts(self, known: Collection[Address]) -> bool:
         """Keep other processes of this host from starting; see `Presence.hold_starts`.

@@ -150,7 +150,6 @@ class DumpFolder:
 
     Args:
         locate: returns the current `dump_folders`.
-        is_only_host: whether all members are siblings, because this host has no address for other hosts.
         boot: identifies the origin of the monotonic clock; see `Environment.clock_origin`.
         clock: the machine's clock, because the cluster's agreed time is unknown at the next start.
     """
@@ -160,7 +159,6 @@ class DumpFolder:
         *,
         config: ClusterConfig,
         locate: Callable[[], Sequence[Path]],
-        is_only_host: bool,
         boot: str,
         clock: Clock,
         replication: ReplicationService,
@@ -169,7 +167,6 @@ class DumpFolder:
         self._locate = locate
         self.path = next(iter(locate()), None)
         """The folder for this member's own dump; None if it has none."""
-        self.is_only_host = is_only_host
         self.boot = boot
         self.clock = clock
         self.found: list[Dump] = []
@@ -283,8 +280,7 @@ class DumpFolder:
             return
         if not isinstance(header, Header):
             if begins_with(file, FIRST_LINE):
-                if not self.is_only_host:  # Its entries may also be on other hosts.
-                    self.names.append(path.stem)
+                self.names.append(path.stem)  # Its entries may also be on other hosts.
                 self._remove(path, file)
                 return
             self._ignore(path, NO_DUMP)
@@ -305,14 +301,13 @@ class DumpFolder:
             self.counters.note_dump(header.counters, header.agreed)
             self.expects_late_dumps |= header.expects_late_dumps
             self.awaited.merge(header.awaited, self.clock.monotonic())
-            shares = [Share(header.owned)] if self.is_only_host else []
-            self.found.append(Dump(path, file, header, self.clock.monotonic() - age, shares))
+            self.found.append(Dump(path, file, header, self.clock.monotonic() - age, []))
             return
         file.close()
 
     def _needs_time(self, header: Header) -> bool:
         """Return whether the time of most hosts gives a better age of a dump than this machine's clocks."""
-        return header.has_majority and not (self.is_only_host or header.is_of_boot(self.boot))
+        return header.has_majority and not header.is_of_boot(self.boot)
 
     def _age(self, file: BinaryIO, header: Record | None) -> float:
         is_corrected = self._majority_offset is not None

@@ -1,13 +1,9 @@
-"""Decides how long a member rejects calls while only a dump or a paused sibling has some entries. Pure.
+"""Decides how long a member rejects calls while only a dump has some entries. Pure.
 
 A lost partition's last holder has loaded a dump, and was then killed or paused. Or it has written the dump,
 because its migration timed out. A counter would restart on the empty partition, and then win over its sum in
 the dump. If the dump is on another host, a member must first start there, so that wait is shorter.
 A stalled member also waits for the dumps of those that have served in its place and left.
-
-On a single host, a file lock shows that a sibling that counts as dead is only paused or blocked. A hold
-also waits for such siblings, if only they have the latest entries. That hold covers the lost partitions.
-It covers all partitions if it also waits for a dump, or if this member has stalled.
 
 A hold proceeds in rounds, like a `Start`. `service.py` calls `begin_round`, requests the progress of the
 other data members, loads the dumps that it can lock, and calls `advance`.
@@ -15,15 +11,15 @@ other data members, loads the dumps that it can lock, and calls `advance`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 from cache.cluster.dumps.messages import UNSETTLED, StartProgress
 from cache.cluster.dumps.patience import Patience
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import MemberId
 
 
 class CallHold:
-    """One member's wait for the dumps or paused siblings that alone have the latest entries.
+    """One member's wait for the dumps that alone have the latest entries.
 
     Args:
         patience: postpones the deadline while a member loads a dump, or a lost holder has returned.
@@ -34,41 +30,19 @@ class CallHold:
         self.is_active = False
         """Whether the member rejects calls."""
         self.lost_holders: set[MemberId] = set()
-        """The last holders of the lost partitions, or a resumed sibling. The hold waits for their merge."""
+        """The last holders of the lost partitions. The hold waits for their merge."""
         self.awaited: set[str] = set()
         """The names of those holders' dumps that no member has loaded since. They may be on other hosts."""
-        self.partitions: frozenset[int] | None = frozenset()
-        """The partitions whose calls are rejected; None for all."""
-        self.siblings: set[Address] = set()
-        """The addresses of the siblings that may have the entries, and whose processes still ran."""
         self._patience = patience
         self._deadline = self._first_deadline = self._host_deadline = 0.0
         self._is_round_outdated = False
         """Whether a loss has followed the beginning of this round."""
 
-    def begin(
-        self,
-        deadline: float,
-        lost_holders: Iterable[MemberId],
-        *,
-        partitions: Iterable[int] | None = None,
-        siblings: Iterable[Address] = (),
-    ) -> None:
+    def begin(self, deadline: float, lost_holders: Iterable[MemberId]) -> None:
         """Begin or extend the hold, because the partitions of `lost_holders` were lost, or after a stall."""
         self.is_active = self._is_round_outdated = True
         self._deadline = self._first_deadline = deadline
-        self._widen(lost_holders, partitions, siblings)
-
-    def _widen(
-        self,
-        holders: Iterable[MemberId],
-        partitions: Iterable[int] | None,
-        siblings: Iterable[Address],
-    ) -> None:
-        self.lost_holders.update(holders)
-        self.siblings.update(siblings)
-        if self.partitions is not None:
-            self.partitions = None if partitions is None else self.partitions.union(partitions)
+        self.lost_holders.update(lost_holders)
 
     def expect(self, dumps: Iterable[str], now: float) -> None:
         """Let an active hold wait for these dumps, too."""
@@ -85,13 +59,9 @@ class CallHold:
         if other.hold_seconds <= 0:
             return
         if not self.is_active:
-            self.begin(now + other.hold_seconds, (), partitions=())
+            self.begin(now + other.hold_seconds, ())
             self.expect(other.hold_dumps, now)
-        self._widen(other.lost_holders, other.hold_partitions, other.hold_siblings)
-
-    def note_members(self, live: Mapping[Address, MemberId]) -> None:
-        """Count the awaited siblings among the `live` members as lost holders, whose merge takes time."""
-        self.lost_holders.update(one for address, one in live.items() if address in self.siblings)
+        self.lost_holders.update(other.lost_holders)
 
     def seconds_left(self, now: float) -> float:
         """Return the seconds until the deadline, or 0 without a hold."""
@@ -107,7 +77,6 @@ class CallHold:
         now: float,
         *,
         dumps: set[str],
-        paused: Collection[Address] = (),
     ) -> bool:
         """End the round. End the hold if the owners have all entries, or if the deadline has passed.
 
@@ -115,7 +84,6 @@ class CallHold:
             members: the progress of all live data members, including this one; None without a response.
             now: the current instant.
             dumps: the names of the dumps in the folder that this member does not wait to load.
-            paused: the addresses of the siblings that run, but are no live members.
 
         Returns:
             Whether a wait has timed out, so that entries may be missing.
@@ -123,25 +91,21 @@ class CallHold:
         if not self._is_round_outdated:
             self.awaited -= {name for one in members.values() if one for name in one.loaded}
         responses = [one for one in members.values() if one is not None]
-        overdue = self.siblings.intersection(paused) if now >= self._first_deadline else set()
-        self.siblings -= overdue
-        awaits_sibling = not self.siblings.isdisjoint(paused)
         # Other transfers do not count, because each join would extend the wait for a paused process.
         is_loading = any(one.is_loading for one in responses)
-        if not awaits_sibling and (is_loading or not self.lost_holders.isdisjoint(members)):
+        if is_loading or not self.lost_holders.isdisjoint(members):
             extended = self._patience.extended(self._first_deadline, responses, now)
             self._deadline = max(self._deadline, extended)
         if any(self.awaited.intersection(one.dumps) for one in responses if one.is_loading):
             self._host_deadline = now + self._patience.host_timeout  # The reader may be killed.
-        waits = self._is_round_outdated or awaits_sibling or self._waits(members, dumps)
+        waits = self._is_round_outdated or self._waits(members, dumps)
         awaits_host = bool(self.awaited)
         if (waits or (awaits_host and now < self._host_deadline)) and now < self._deadline:
-            return bool(overdue)
-        self.is_active, self.partitions = False, frozenset()
-        self.siblings.clear()
+            return False
+        self.is_active = False
         self.lost_holders.clear()
         self.awaited.clear()
-        return waits or awaits_host or bool(overdue)
+        return waits or awaits_host
 
     def _waits(self, members: Mapping[MemberId, StartProgress | None], dumps: set[str]) -> bool:
         responses = [one for one in members.values() if one is not None]

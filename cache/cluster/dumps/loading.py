@@ -50,8 +50,6 @@ class DumpLoader:
     def __init__(self, folder: DumpFolder, replication: ReplicationService, repair: Repair) -> None:
         self._config = replication.config
         self._clock = folder.clock
-        self.renews_tombstones = not folder.is_only_host
-        """Whether older entries may still arrive, from a late host or a paused sibling."""
         self._boot = folder.boot
         self._replication = replication
         self._repair = repair
@@ -100,13 +98,12 @@ class DumpLoader:
     def _blocks_of(self, dump: Dump, history: DeleteHistory) -> Iterator[Block]:
         """Yield the blocks of a dump. An entry expires if it exceeds a frame or its map's `max_idle`.
 
-        With `renews_tombstones`, tombstones that are later than any valid dump get their full lifetime.
+        Tombstones that are later than any valid dump get their full lifetime.
         After a reboot, the age does not count for operations, because the wall clock may have jumped.
         """
         after, lifetime = history.runs.history_timestamp, self._config.tombstone_lifetime
         for block in dump.blocks():
-            if self.renews_tombstones:
-                _renew_tombstones(block, after, lifetime)
+            _renew_tombstones(block, after, lifetime)
             _expire_large(block, payload_bytes_max(self._config.limits))
             age, policies = self._clock.monotonic() - dump.written_at, self._replication.policies
             if idle := {name for name in block.maps if age >= policies.of(name).max_idle}:

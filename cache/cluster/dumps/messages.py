@@ -153,9 +153,9 @@ class StartProgress(WireMessage, frozen=True, tag=56):
     footprint: Footprint = Footprint()
     """The member's `DumpFolder.footprint`."""
     hold_partitions: tuple[int, ...] | None = None
-    """The partitions that the member's hold covers; None for all."""
+    """Unused. It keeps the positions of the later fields."""
     hold_siblings: tuple[Address, ...] = ()
-    """Addresses of the paused siblings that the member's hold waits for."""
+    """Unused, too."""
     may_await_merge: bool = False
     """Whether the requester's table may have owners that still lack the member's entries."""
     counters: GuardState = GuardState()

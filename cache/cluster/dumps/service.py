@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -43,7 +43,6 @@ from cache.cluster.dumps.loading import DumpLoader
 from cache.cluster.dumps.messages import UNSETTLED, FetchProgress, GuardState, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
 from cache.cluster.dumps.rules import DeleteHistory
-from cache.cluster.dumps.siblings import PausedSiblings
 from cache.cluster.dumps.start import Phase, Start, common_history, history_of, knows_last_run
 from cache.cluster.dumps.vote import ClockVote
 from cache.cluster.dumps.writing import DumpWriter, other_data_members
@@ -60,13 +59,12 @@ from cache.cluster.replication.ownership import PendingWrite
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.replication.service import ReplicationService
-from cache.cluster.replication.upkeep import VALID_INTERVAL
 from cache.cluster.timekeeping import Timekeeping
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply
 from cache.coroutines import run_at_once
-from cache.errors import CacheError, ClosedError, IndeterminateError, OverloadedError
+from cache.errors import CacheError, ClosedError, IndeterminateError
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -154,19 +152,16 @@ class Dumps:
         """The start in progress; None once this member serves. Leaving does not reset it."""
         self._opening: asyncio.Task[None] | None = None
         """Continues the start after `open` has returned."""
-        self._missed_siblings: set[Address] = set()
-        """Addresses of running siblings that the cluster did not know at this member's join."""
         self._has_warned_of_host = self._has_warned_of_load = False
         self._starters: set[MemberId] = set()
-        """Members that were still starting when this one served. Empty if all are on one host."""
-        self._members_changed, self._resumed = asyncio.Event(), asyncio.Event()
+        """Members that were still starting when this one served."""
+        self._members_changed = asyncio.Event()
         self._patience = Patience.of(self._config)
         self._hold = CallHold(self._patience)
         self._readers: dict[MemberId, tuple[str, ...]] = {}
         """The dumps that other starting members have loaded, until all partitions have their backups."""
         self._seen_dumps: set[str] = set()
         """The names of the dumps that were in the folder at the last check outside a stall."""
-        self._siblings = PausedSiblings(finder, membership, replication.partitions)
         self._held_since = math.inf
         """The beginning of the stall whose dumps the hold waits for."""
         self._hold_began = asyncio.Event()  # It wakes `_watch_folder`.
@@ -193,47 +188,10 @@ class Dumps:
     async def join(self) -> bool:
         """Join the cluster, or form one; return True in that case. See `MembershipService.join` for errors.
 
-        A sibling, or a member that loads dumps, may stall briefly. The join waits longer for it, because it
-        has the data. Among siblings, this member's own pauses do not count.
+        A member that loads dumps may stall briefly. The join waits longer for it, because it has the data.
         """
-        timeout, siblings = self._patience.timeout, self._siblings
-        if not self._finder.is_only_host:
-            return await self._membership.join(timeout if self.folder.is_busy() else None)
-        deadline = self._awake() + timeout
-        self._replication.scope.spawn(self._await_first_table(deadline), name="dumps")
-        is_founder = await self._membership.join(timeout, now=self._awake)
-        siblings.supersede_absent()
-        # A paused sibling may return, and `_safe_stall` counts the loaded tombstones as renewed.
-        self._loader.renews_tombstones |= siblings.has_absent_holder()
-        if not is_founder:
-            self._missed_siblings = siblings.absent()
-            siblings.awaits_first_table = self._config.dump_lifetime is not None
-        elif self._awake() >= deadline:
-            self._start_without_paused()
-        return is_founder
-
-    async def _await_first_table(self, deadline: float) -> None:
-        """Let this member begin an empty table if it has received none by `deadline`.
-
-        A join delivers only the member list. All siblings can block before their table follows.
-        This loop also reads `_awake` regularly, which `Upkeep` does only after the join.
-        """
-        while not self._replication.partitions.table.id.version:
-            if self._awake() >= deadline and self._siblings.awaits_first_table:
-                self._siblings.awaits_first_table = False
-                self._start_without_paused()
-            await asyncio.sleep(VALID_INTERVAL)
-
-    def _start_without_paused(self) -> None:
-        if paused := self._siblings.absent():
-            self._siblings.given_up = paused
-            self._stop_waiting(set(), paused)
-
-    def _stop_waiting(self, dumps: set[str], paused: set[Address]) -> None:
-        """Prepare to serve without the entries of `dumps` and `paused` siblings, which may arrive later."""
-        self._expect_late_dumps(self._config.tombstone_lifetime)
-        self._siblings.supersede_absent()
-        _warn_of_missing_entries(dumps, paused)
+        timeout = self._patience.timeout if self.folder.is_busy() else None
+        return await self._membership.join(timeout)
 
     async def learn_history(self) -> None:
         """Request the cluster's delete history until a member knows it, or `open` begins.
@@ -384,7 +342,6 @@ class Dumps:
             self._replication.member,
             known=known,
             partition_count=config.partition_count,
-            is_only_host=self.folder.is_only_host,
             absent_deadline=now + config.join_timeout,
             busy_deadline=now + self._patience.timeout,
             patience=self._patience,
@@ -394,7 +351,7 @@ class Dumps:
 
     def _awaited_peers(self) -> Sequence[Address]:
         """Return the peers that a new start waits for, because this host has no dump."""
-        if self.folder.path is None or self.folder.is_only_host or self.folder.names:
+        if self.folder.path is None or self.folder.names:
             return ()
         return self._membership.peers()
 
@@ -449,7 +406,7 @@ class Dumps:
             await self._send_found()
         if not start.saw_entries:
             start.note_peers(await self._find_peers(start.absent_peers))
-        await self._note_dead(start)
+        start.dead = self._dead_holders()
         if not self._awaits_quorum():
             mine = self._progress()
             found = {name for one in (mine, *responses.values()) for name in one.dumps}
@@ -488,26 +445,6 @@ class Dumps:
         dead = {one.address for one in self._membership.dead_members() if one.holds_data}
         return dead if self._start is None else dead | self._start.dead
 
-    async def _note_dead(self, start: Start) -> None:
-        """Record in `start` the dead members, and which of them still have a process on a single host."""
-        running: set[Address] = set()
-        if self.folder.is_only_host and not start.is_ordinary_join:
-            local = self._membership.local()
-            lite = [m for m in self._membership.members() if m.id != local.id and not m.holds_data]
-            for response in await asyncio.gather(*map(self._fetch_progress, lite)):
-                start.dead.update(() if response is None else response.dead)
-            running = set(await self._finder.find()) - {local.address} - self._siblings.given_up
-        # No await may follow in this round, or a member could be neither live nor dead.
-        start.dead = self._dead_holders()
-        # A paused sibling may have replaced the writer of a dump.
-        if start.saw_dumping or not start.saw_entries:
-            start.dead |= self._missed_siblings
-        start.note_siblings(
-            running=running,
-            live=self._membership.other_addresses(),
-            absent_deadline=self._awake() + self._config.join_timeout,
-        )
-
     def _warn_of_dead_members(self, start: Start) -> None:
         """Log if this start has found no entries, because the members that may have had them are dead."""
         dead = start.dead.difference(self._membership.other_addresses())
@@ -524,7 +461,7 @@ class Dumps:
         awaits_history = self.folder.awaits_time or (
             bool(self.folder.found) and not self._history.is_known
         )
-        if self.folder.is_only_host or not (awaits_history or start.phase is Phase.AWAITING_HOST):
+        if not (awaits_history or start.phase is Phase.AWAITING_HOST):
             return
         if self._elapsed(start) >= HOST_WARNING_DELAY and not self._has_warned_of_host:
             self._has_warned_of_host = True
@@ -576,12 +513,12 @@ class Dumps:
         if start.phase is Phase.INCOMPLETE:
             self._await_dumps(self.folder.last_run)
             self._guard_counters(start.missing_partitions)
-            _warn_of_incomplete_start(self._elapsed(start), is_only_host=self.folder.is_only_host)
+            _warn_of_incomplete_start(self._elapsed(start))
         may_lack_dumps = self._late_dumps_seconds() > 0 or self.folder.awaited.is_waiting(now)
         if start.phase is Phase.INCOMPLETE or (may_lack_dumps and not start.is_ordinary_join):
             self._expect_late_dumps(self._config.tombstone_lifetime)
         self._stage, self._start, self.writer.served_at = Stage.SERVING, None, now
-        self._starters = set() if self.folder.is_only_host else start.starters
+        self._starters = start.starters
         self.folder.kept = [(now, dump) for _, dump in self.folder.kept]
         self._seen_dumps = {dump.path.stem for _, dump in self.folder.kept}
         self._replication.set_awaiting_dumps(awaits=False)
@@ -603,7 +540,7 @@ class Dumps:
             self._guard_counters({partition for partition, row in enumerate(rows) if row.lost})
 
     def _guard_counters(self, partitions: set[int]) -> None:
-        if partitions and not self.folder.is_only_host:
+        if partitions:
             self._expect_late_dumps(self._config.tombstone_lifetime)
             self.folder.counters.begin(partitions, self._data_members())
 
@@ -684,12 +621,11 @@ class Dumps:
         if not lost:
             return
         self.folder.counters.note_lost(lost)
-        is_joining = self.folder.is_only_host or bool(self._start and self._start.is_ordinary_join)
+        is_joining = bool(self._start and self._start.is_ordinary_join)
         may_hold = self._stage is Stage.SERVING or (self._stage is Stage.STARTING and is_joining)
         # The first table also shows losses whose hold is over. `_query` follows a hold that is not.
         if may_hold and self.folder.path is not None and old.id.version:
             self._hold_for({holder for p in lost for holder in old.rows[p].replicas})
-            self._hold_for_paused(old, lost)
         if self._stage is Stage.STARTING and self._start and not self._start.is_ordinary_join:
             self._loss_count += 1
             self.folder.load_again()
@@ -697,7 +633,7 @@ class Dumps:
     def _hold_for(self, holders: set[MemberId]) -> None:
         """Begin a hold if a dump may have the entries of the partitions that only `holders` had."""
         dumps: list[str] = []
-        for holder in () if self.folder.is_only_host else holders:
+        for holder in holders:
             member = self._membership.member(holder)
             if member is not None and member.leaving and member.state is not MemberState.DEAD:
                 dumps.append(dump_name(holder))
@@ -710,42 +646,20 @@ class Dumps:
             self._hold.expect(dumps, now)
             self._apply_hold()
 
-    def _hold_for_paused(self, old: Table, lost: Sequence[int]) -> None:
-        """Hold the `lost` partitions if a running sibling may have their entries.
-
-        With a single replica, every blocked worker would cause that wait, so its partitions start empty.
-        """
-        if self._replication.partitions.replica_count() > 1:
-            siblings = self._siblings.holders(old, lost)
-            # A hold of all partitions waits for a dump or a substitute, which has later entries.
-            if self._hold.partitions is not None:
-                siblings |= self._siblings.dropped_backups()
-            self._hold_for_siblings(siblings, lost)
-
-    def _hold_for_siblings(self, siblings: set[Address], partitions: Sequence[int] | None) -> None:
-        if siblings:
-            deadline = self._awake() + self._patience.timeout
-            self._hold.begin(deadline, (), partitions=partitions, siblings=siblings)
-            self._apply_hold()
-
     def resume(self, check: TableCheck) -> bool:
-        """End a stall. Wait for the dumps and the paused siblings that may have later entries.
+        """End a stall. Wait for the dumps that may have later entries.
 
         Returns:
             Whether a substitute may have served unnoticed. One without entries leaves no dump.
         """
-        if self._stage in (Stage.SERVING, Stage.MIGRATING) and self.folder.path is not None:
-            self._hold_for_siblings(self._siblings.substitutes(check), None)
-            is_staying_host = self._stage is Stage.SERVING and not self.folder.is_only_host
-            # A silent host may have dumped and left. The others may have given up on a silent sibling.
-            if (is_staying_host and check.has_silent_holder) or self._siblings.unconfirmed(check):
+        if self._stage is Stage.SERVING and self.folder.path is not None:
+            if check.has_silent_holder:  # A silent host may have dumped and left.
                 self._expect_late_dumps(self._config.tombstone_lifetime)
         if not check.is_outlived:
             self._history = self._history_after_stall()
         self._hold_after_stall(check)
         self._warn_of_silent_substitutes(check)
-        self._resumed.set()
-        return self._siblings.may_lack_table(check) or self._replication.rejects_all_calls
+        return self._replication.rejects_all_calls
 
     def _warn_of_silent_substitutes(self, check: TableCheck) -> None:
         """Log if others may have replaced this member, and neither a member nor a dump has their writes."""
@@ -788,15 +702,13 @@ class Dumps:
         leaving one relies on their tables instead.
         """
         if self._stage is Stage.MIGRATING:
-            may_hold = self.folder.is_only_host or not self._others()
+            may_hold = not self._others()
         else:
             may_hold = self._stage is Stage.SERVING
         # Only a silent holder can have left a dump that no responding member knows.
         seen = self._seen_dumps if check.has_silent_holder else self._seen_dumps | {UNLISTED}
         if may_hold and self.folder.path is not None and self.folder.all_names() - seen:
-            # A sibling may load the dump into a new cluster. The hold then lasts until both are merged.
-            returned = [self._replication.member] if self.folder.is_only_host else []
-            self._hold.begin(self._awake() + self._patience.timeout, returned)
+            self._hold.begin(self._awake() + self._patience.timeout, ())
             self._held_since = self._idle_since()
             self._apply_hold()
 
@@ -812,7 +724,6 @@ class Dumps:
         lacks_entries = is_leaving and self._last_loss() > self.writer.version_at_leave
         expects_vote = stage is Stage.SERVING and self._vote.expects_host()
         reports_dead = stage is Stage.STARTING or not self._config.data
-        held = self._hold.partitions
         return StartProgress(
             stage=Stage.DUMPING if lacks_entries else stage,
             is_loading=bool(self.folder.found) or may_dump or expects_vote,
@@ -840,8 +751,6 @@ class Dumps:
             worker=self._worker(),
             loaded=self.folder.loaded_since(self._clock.monotonic() - LOADED_LIFETIME),
             hold_dumps=tuple(sorted(self._hold.awaited)),
-            hold_partitions=None if held is None else tuple(sorted(held)),
-            hold_siblings=tuple(sorted(self._hold.siblings)),
             wall=self._vote.own_time(),
             awaits_time=self.folder.awaits_time,
             since_transfer=self._clock.monotonic() - self._replication.transferred_at,
@@ -853,7 +762,7 @@ class Dumps:
             last_run=tuple(self.folder.last_run) if stage is Stage.STARTING else (),
         )
 
-    def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply | Awaitable[Reply]:
+    def _on_fetch_progress(self, message: FetchProgress, peer: Peer) -> Reply:
         self._replication.partitions.stalls.check_not_outlived()  # `resume` may change the history.
         if peer.member is not None:
             self._note_folder(peer.member, message.folder)
@@ -861,18 +770,6 @@ class Dumps:
                 outdated_hlc=message.outdated_hlc, outdated_load=message.outdated_load
             )
             self.folder.counters.merge(news, is_starting=False)
-        has_served = self._stage in (Stage.SERVING, Stage.MIGRATING)
-        if self.folder.is_only_host and has_served and self._replication.stalled:
-            return self._progress_after_stall(peer)
-        return self._progress_for(peer)
-
-    async def _progress_after_stall(self, peer: Peer) -> Reply:
-        """Respond after `resume`, because a starting member must share the hold that it may begin."""
-        self._resumed.clear()
-        if self._replication.stalled:
-            await wait_for_event(self._resumed, PROGRESS_TIMEOUT)
-        if self._replication.stalled:
-            raise OverloadedError("the member was stalled, and is checking its table")
         return self._progress_for(peer)
 
     def _progress_for(self, peer: Peer) -> Reply:
@@ -996,9 +893,7 @@ class Dumps:
 
     def _apply_hold(self) -> None:
         """Reject calls and wake `_watch_folder` during a hold; accept them after it."""
-        self._replication.hold_partitions(self._hold.partitions)
-        siblings = self._hold.siblings if self._hold.partitions is None else ()
-        self._replication.partitions.awaited_siblings = tuple(sorted(siblings))
+        self._replication.hold_partitions(None if self._hold.is_active else frozenset())
         if self._hold.is_active:
             self._hold_began.set()
         else:
@@ -1014,21 +909,17 @@ class Dumps:
             await self._send_found()
             members = {one.id: responses.get(one.id) for one in self._others()}
             members[self._replication.member] = self._progress()
-            self._hold.note_members({one.address: one.id for one in self._membership.members()})
-            paused = self._hold.siblings & self._siblings.absent()
             # List the dumps last, because a sibling writes its dump before it exits.
             dumps, remote = self.folder.other_names(), set(self._hold.awaited)
-            has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps, paused=paused)
+            has_timed_out = self._hold.advance(members, self._awake(), dumps=dumps)
             if has_timed_out:
                 self._give_up_hold(remote)
-                self._stop_waiting(dumps | remote, paused)
+                self._expect_late_dumps(self._config.tombstone_lifetime)
+                _warn_of_missing_entries(dumps | remote)
             self._apply_hold()
             if self._hold.is_active:
-                # The members still serve other partitions, so they poll rarely until a sibling returns.
                 self._members_changed.clear()
-                await wait_for_event(
-                    self._members_changed, LOOK_INTERVAL if paused else self._poll_interval
-                )
+                await wait_for_event(self._members_changed, self._poll_interval)
 
     def discard_copied(self) -> None:
         """Remove the loaded dumps once their entries are merged, and have as many replicas as possible.
@@ -1083,18 +974,10 @@ class Dumps:
         if self._opening is not None and self._opening.cancel() and not self._progress().was_last:
             self._await_dumps(self.folder.last_run)
         self._expect_folders()
-        self._mark_replaced()
         self._stage = Stage.MIGRATING
         if self.folder.path is not None:
             self._replication.partitions.expects_dumps = True
         self.writer.follow_table()
-
-    def _mark_replaced(self) -> None:
-        """Let later starts skip the replaced siblings. Does nothing while this member may lack entries."""
-        has_served = self._stage in (Stage.SERVING, Stage.MIGRATING) and self._start is None
-        is_current = has_served and not (self._hold.is_active or self._replication.stalled)
-        if is_current and self.folder.path is not None:
-            self._siblings.mark_replaced(self._last_loss())
 
     async def write(self) -> int | None:
         """Stop serving and dump all replicas; return the number of entries, or None if no dump was written.
@@ -1103,7 +986,6 @@ class Dumps:
         """
         if self.folder.path is None:
             return None
-        self._mark_replaced()  # The migration may have waited for a sibling's death.
         self._stage = Stage.DUMPING
         self._replication.retire()
         until = self._clock.monotonic() + (0.0 if self.writer.is_urgent else PENDING_WRITES_TIMEOUT)
@@ -1141,18 +1023,17 @@ class Dumps:
     async def write_after_migration(self) -> None:
         """Write a dump after a complete migration, so that the next start here waits for the other hosts.
 
-        The dump is empty if another member stays. Siblings without other hosts write one only if their
-        timestamps are ahead of the clock, to keep versions rising. They also do so beside a paused sibling,
-        because the delete history decides whether its entries may return.
+        The dump is empty if another member stays. The last member writes one if its timestamps are ahead of
+        the clock, to keep versions rising.
         """
         if self._start is not None:  # The successor may die before it serves, so the dumps stay.
             self.folder.unlock()
         others = self._others()
         is_last = all(member.leaving for member in others)
         is_ahead = wall_of(self._replication.hlc.last) > self._clock.wall()
-        if is_last and (is_ahead or self._siblings.has_absent_holder()):
+        if is_last and is_ahead:
             await self.write()
-        elif self.folder.path is not None and not self.folder.is_only_host:
+        elif self.folder.path is not None:
             if not is_last:
                 await self._write({})
             elif others or self.writer.this_run or self._config.peers or self._late_dumps_seconds():
@@ -1168,30 +1049,18 @@ class Dumps:
         return await self.writer.write(replicas, history, self._stage)
 
 
-def _warn_of_incomplete_start(seconds: float, *, is_only_host: bool) -> None:
+def _warn_of_incomplete_start(seconds: float) -> None:
     """Log that a start has timed out."""
-    if is_only_host:
-        source, hint = "worker", "Check whether a worker is paused, or the host is overloaded"
-    else:
-        source = "host"
-        hint = "Other hosts join at their first call, unless they use SyncCache.start() or `async with`"
     logger.warning(
-        "dumps.incomplete: entries of the last run may be missing, and no other %s brought them"
+        "dumps.incomplete: entries of the last run may be missing, and no other host brought them"
         " within %.3g s; serving without them, so counters can restart. Raise join_timeout to wait"
-        " longer. %s",
-        *(source, seconds, hint),
+        " longer. Other hosts join at their first call, unless they use SyncCache.start() or `async with`",
+        seconds,
     )
 
 
-def _warn_of_missing_entries(dumps: set[str], paused: set[Address]) -> None:
+def _warn_of_missing_entries(dumps: set[str]) -> None:
     """Log that a wait has timed out."""
-    if paused and not dumps:
-        logger.warning(
-            "dumps.siblings_paused addresses=%s: serving without their entries, so counters can restart."
-            " These workers have been paused or blocked for longer than join_timeout + leave_timeout",
-            sorted(paused),
-        )
-        return
     logger.warning(
         "dumps.reader_absent dumps=%s: serving although their entries may still be missing."
         " No member started on their host within join_timeout, a worker was paused, or a load or"

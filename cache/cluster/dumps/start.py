@@ -48,7 +48,6 @@ class Start:
     Args:
         known: the other data members at the time of the join.
         peers: the addresses to wait for while no member has a dump or entries.
-        is_only_host: whether all members are siblings, which start in turn and so form a single cluster.
         absent_deadline: the end of the wait for processes and hosts that may never join.
         busy_deadline: the end of the wait for live members, which will finish or be declared dead.
         patience: postpones both deadlines, unless the cluster already serves.
@@ -60,7 +59,6 @@ class Start:
         *,
         known: Iterable[MemberId],
         partition_count: int,
-        is_only_host: bool,
         absent_deadline: float,
         busy_deadline: float,
         patience: Patience,
@@ -79,8 +77,6 @@ class Start:
         """The addresses of the data members that are known to be dead or paused."""
         self.missing_partitions: set[int] = set()
         """The partitions of which the members had no replica in the last round."""
-        self._has_paused_sibling = False
-        """Whether a dead data member still has a process. That member may have the only replicas."""
         self._is_restart = False
         """Whether a member has written or expected a dump. This stays true if that member is gone."""
         self._saw_migrating = False
@@ -97,10 +93,8 @@ class Start:
         self._companions = set(self.known)
         """Members that count as part of this cluster, unless they report `may_await_merge`."""
         self._partition_count = partition_count
-        self._may_have_joined_starters = not is_only_host
+        self._may_have_joined_starters = True
         """Whether this member may be in an empty cluster that other starting members have formed."""
-        self._may_merge = not is_only_host
-        """Whether another member may have formed a cluster of its own."""
         self._deadlines = {
             Phase.LOADING: busy_deadline,
             Phase.AWAITING_MEMBER: absent_deadline,
@@ -130,23 +124,6 @@ class Start:
         """Stop waiting for the peers whose workers have joined."""
         self.absent_peers = [peer for peer in self.absent_peers if peer not in joined]
 
-    def note_siblings(
-        self, *, running: Collection[Address], live: Collection[Address], absent_deadline: float
-    ) -> None:
-        """Record the addresses of the siblings that have a process, and of the live members.
-
-        A sibling that was declared dead but has a process counts as paused. It returns as a side of a split.
-        It may also leave at once, so the wait for its dump lasts until `absent_deadline`.
-        """
-        paused = self.dead.intersection(running)
-        self._has_paused_sibling = not paused.issubset(live)
-        if paused:
-            deadline = min(absent_deadline, self._deadlines[Phase.LOADING])
-            self._deadlines |= dict.fromkeys((Phase.AWAITING_MEMBER, Phase.AWAITING_HOST), deadline)
-        if paused and not self._may_merge:
-            self._may_merge = True
-            self._companions.clear()
-
     def receive(self, member: MemberId, response: StartProgress, *, version: int) -> None:
         """Record a response of this round. `version` is `epoch_of` the table of this member.
 
@@ -158,7 +135,7 @@ class Start:
         is_other_side = self._may_have_joined_starters and response.may_await_merge
         is_unrelated = not self._needs_no_dump and (is_other_side or member not in self._companions)
         if response.stage is Stage.STARTING:
-            (self._companions.discard if self._may_merge else self._companions.add)(member)
+            self._companions.discard(member)
             self.dead.update(response.dead)
         elif response.stage is Stage.DUMPING:
             self.saw_dumping = True
@@ -244,13 +221,12 @@ class Start:
             (Stage.SERVING in stages, Phase.COMPLETE),
             (lacks_response, Phase.LOADING),
             (Stage.MIGRATING in stages and not self.saw_dumping, Phase.COMPLETE),
-            (self._has_paused_sibling, Phase.LOADING),
             (bool(self.absent_peers), Phase.AWAITING_HOST),
             (has_unfound_dump, Phase.AWAITING_MEMBER),
             (not self._is_restart, Phase.COMPLETE),
             (len(recovered(members)) < self._partition_count, Phase.AWAITING_HOST),
             (any(members[self._me].awaited.values()), Phase.AWAITING_HOST),
-            (is_moving and self._may_merge, Phase.MERGING),
+            (is_moving, Phase.MERGING),
         )
         return next((phase for applies, phase in rules if applies), Phase.COMPLETE)
 

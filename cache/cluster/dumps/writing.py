@@ -103,10 +103,7 @@ class DumpWriter:
 
     def _follow(self, table: Table) -> None:
         """Record the replicas of this leaving member. Stop serving if one replaces a dumped partition."""
-        if not self._folder.is_only_host:
-            self.this_run.update(
-                dump_name(member.id) for member in other_data_members(self._membership)
-            )
+        self.this_run.update(dump_name(one.id) for one in other_data_members(self._membership))
         for partition, row in enumerate(table.rows):
             if self._replication.member not in row.replicas:
                 continue
@@ -139,10 +136,6 @@ class DumpWriter:
     def _holdings(self, stage: Stage) -> tuple[list[int], End]:
         """Return the partitions that this host owns, and the last record of this member's dump."""
         table, me = self._replication.partitions.table, self._replication.member
-        if self._folder.is_only_host:
-            # All dumps are in this folder, so the next start waits for nobody.
-            everything = list(range(len(table.rows)))
-            return everything, End(everything)
         owned = [p for p in table.owned_by(me) if p in self._held and not self._held[p]]
         shares: dict[tuple[tuple[str, ...], str | None], list[int]] = {}
         for partition in sorted(self._held):

@@ -202,7 +202,7 @@ class Joiner:
     async def _find_cluster(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
         """Return the peers' member lists, longest first, or an empty list if there is no cluster."""
         search, deadline = self.search, now() + timeout
-        warn_at = math.inf if self._finder.is_only_host else now() + SEARCH_WARNING_DELAY
+        warn_at = now() + SEARCH_WARNING_DELAY
         waiting: asyncio.Task[None] | None = None
         search.restart()
         while True:
@@ -333,9 +333,7 @@ class Joiner:
         has_recent_dump = self._rules.has_recent_dump() or any(
             isinstance(one, Looking) and one.has_recent_dump for one in last_round.values()
         )
-        kinds = (
-            OverloadedError if self._finder.is_only_host or has_recent_dump else RUNNING_PEER_ERRORS
-        )
+        kinds = OverloadedError if has_recent_dump else RUNNING_PEER_ERRORS
         signs = [response for response in last_round.values() if isinstance(response, kinds)]
         if signs:
             raise UnavailableError(

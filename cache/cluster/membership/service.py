@@ -507,7 +507,7 @@ class MembershipService:
 
     def _on_compare(self, message: CompareMembers, peer: Peer) -> Reply:
         if not self._joined:
-            if peer.address and self._may_exchange(peer) and not self._finder.is_only_host:
+            if peer.address and self._may_exchange(peer):
                 self._joiner.search.note_caller(peer.address, self._clock.monotonic())
             raise UnavailableError("this member has not joined yet")
         return MembersCompared(equal=self._swim.view.agrees(message.digest))

@@ -80,8 +80,6 @@ class Coordinator:
 
     def __init__(self, me: MemberId, *, partition_count: int, replica_count: int) -> None:
         self.table: Table = empty_table(partition_count)
-        self.version_floor = 0
-        """A version that all tables of this coordinator exceed."""
         self.measure_fill: Callable[[], float] = lambda: 0.0
         """Returns the size of all entries without backups, as a multiple of one member's limit."""
         self.may_defer_backups = False
@@ -184,9 +182,7 @@ class Coordinator:
         """Compute the next plan from the live `members` and the reports so far."""
         live = {member.id: member for member in members}
         self._retarget(members)
-        version = max(
-            self.version_floor, self.table.id.version, *(merged.version for merged in self._merged)
-        )
+        version = max(one.version for one in (self.table.id, *self._merged))
         rows, lost = self._next_rows(live, version + 1)
         releases: dict[MemberId, list[int]] = {}
         for partition in sorted(self._releases):

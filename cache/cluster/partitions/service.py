@@ -167,8 +167,6 @@ class PartitionService:
         """See `TableReply.awaits_entries`."""
         self.awaited_siblings: tuple[Address, ...] = ()
         """See `TableReply.awaited_siblings`."""
-        self.is_behind: Callable[[], bool] = lambda: False
-        """Returns whether a sibling has used a later table than this member, even if it is paused now."""
         self.safe_stall: Callable[[], float] = lambda: math.inf
         """Returns `TableReply.safe_stall`."""
         self.stalls = Stalls(config, clock.monotonic)
@@ -221,10 +219,6 @@ class PartitionService:
         self._wake.set()
         self._scope.spawn(self._coordinate(), name="coordinate")
         self._scope.spawn(self._compare_with_coordinator(), name="compare_tables")
-
-    def skip_versions(self, last: int) -> None:
-        """Give the tables that this member publishes versions above `last`."""
-        self._coordinator.version_floor = last
 
     def found(self) -> None:
         """Become the owner of every partition, because only this member has loaded the dumps.
@@ -737,8 +731,7 @@ class PartitionService:
         awake = [one.table for one in fetched if not one.is_stalled]
         if self.stalls.is_stalled:
             voters = serving or tables
-        # The first condition saves the scan of the siblings' files in `is_behind`.
-        elif len(awake) == len(tables) or self.awaits_entries or self.is_behind():
+        elif self.awaits_entries:
             voters = [*tables, self.table]
         else:
             voters = [*awake, self.table]
@@ -869,10 +862,7 @@ class PartitionService:
         """Return whether a new table could replace the entries of members that do not respond yet."""
         if self.stalls.may_be_outlived:
             return True  # A new epoch would let this member copy deleted keys to the others.
-        if self.stalls.is_stalled and len(members) == 1:
-            return True  # `revalidate` may still find others.
-        # This member would begin a branch with old entries or none, which could win the merge.
-        return (self.stalls.is_stalled or not self.table.id.version) and self.is_behind()
+        return self.stalls.is_stalled and len(members) == 1  # `revalidate` may still find others.
 
     def _is_minority(self, members: list[Member]) -> bool:
         """Return whether the cluster has lost members and is below its quorum. Nothing may move then."""

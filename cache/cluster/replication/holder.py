@@ -71,27 +71,19 @@ WriteId = KeyVersion | None
 """The first change of a write, if it has one. Loads and finished intents repeat earlier timestamps."""
 
 OUTDATED_TTL: Final = "{} was stalled, so the times to live in this request may be out of date"
-OUTDATED_EPOCH: Final = "{} was stalled, so another backup may have replaced the owner"
 OUT_OF_ORDER: Final = "{} waits for an earlier write that it rejected"
 DAMAGED: Final = "a version is a century ahead of this member's clock, so it is corrupt"
 
 
 class Holder:
-    """Handles the replication requests of other members.
-
-    Args:
-        is_only_host: whether all members are siblings.
-    """
+    """Handles the replication requests of other members."""
 
     def __init__(
         self,
         replication: ReplicationService,
         handover: Handover,
         metrics: Metrics,
-        *,
-        is_only_host: bool,
     ) -> None:
-        self._is_only_host = is_only_host
         self._replication = replication
         self._handover = handover
         self._bytes_max = payload_bytes_max(replication.config.limits)
@@ -233,21 +225,10 @@ class Holder:
             self._awaited.clear()
         if self._awaited.get((partition, epoch), write) != write:
             raise OverloadedError(OUT_OF_ORDER.format(replication.member))
-        if replication.stalled and (expires or self._has_third_sibling(partition)):
+        if replication.stalled and expires:
             self._awaited[partition, epoch], self._awaits_until = write, now + CONFIRM_TIMEOUT
-            reason = OUTDATED_TTL if expires else OUTDATED_EPOCH
-            raise OverloadedError(reason.format(replication.member))
+            raise OverloadedError(OUTDATED_TTL.format(replication.member))
         self._awaited.pop((partition, epoch), None)
-
-    def _has_third_sibling(self, partition: int) -> bool:
-        """Return whether the partition has three or more replicas on a single host.
-
-        The third one may have served while this backup and the owner were stalled.
-        The owner then rolls its write back, and must not fetch it from here.
-        """
-        self._check_partition(partition)
-        row = self._replication.partitions.table.rows[partition]
-        return self._is_only_host and bool(row.replicas[2:])
 
     def _on_copy_entries(self, message: CopyEntries, peer: Peer) -> Reply:
         self._check_partition(message.partition)
@@ -255,8 +236,6 @@ class Holder:
             raise OverloadedError(OUTDATED_TTL.format(self._replication.member))
         row = self._replication.partitions.table.rows[message.partition]
         if self._replication.member in row.replicas:  # A joining member restarts instead.
-            if self._replication.stalled and self._has_third_sibling(message.partition):
-                raise OverloadedError(OUTDATED_EPOCH.format(self._replication.member))
             self._check_order(message.partition, message.epoch, None, expires=False)
         self._check_epoch(message.partition, message.epoch, peer)
         self._raise_fence(message.partition, message.epoch)
@@ -321,8 +300,6 @@ class Holder:
             if (ownership := self._replication.owned.get(partition)) is not None:
                 if ownership.pending or ownership.store_calls:
                     self._handover.fence(ownership, row.epoch + 1)
-            elif self._replication.member in row.replicas and self._has_third_sibling(partition):
-                self._fences[partition] = max(self._fences.get(partition, 0), row.epoch + 1)
 
     def _check_partition(self, partition: int) -> None:
         if not 0 <= partition < self._replication.config.partition_count:

@@ -56,8 +56,6 @@ class Detours:
     ) -> None:
         self.members: Callable[[], Collection[Address]] = tuple
         """Returns the addresses of the other live members. Only they are relays and ends of tunnels."""
-        self.is_enabled = True
-        """False if no network lies between the members. A search would only add to the load of their host."""
         self._context = context
         self._links = links
         self._dial = dial
@@ -67,7 +65,7 @@ class Detours:
 
     def search(self, link: Link) -> None:
         """Begin to look for another route to the peer of `link`, unless a search is running."""
-        if self.is_enabled and link.address not in self._searching and self._relays(link.address):
+        if link.address not in self._searching and self._relays(link.address):
             self._searching[link.address] = None
             self._context.scope.spawn_if_open(self._search(link), name="rpc.search")
 

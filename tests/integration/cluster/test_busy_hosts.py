@@ -13,9 +13,8 @@ from cache.cluster.dumps.service import LOOK_INTERVAL
 from cache.cluster.dumps.start import Start
 from cache.cluster.partitions.messages import TableReply
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.transport.link import Link
 from cache.testing import TestCluster
-from tests.simulations.reloads.blocked import run_on_workers
+from tests.integration.inside import run_on_workers
 
 pytestmark = pytest.mark.sim
 
@@ -43,24 +42,10 @@ def test_workers_that_stall_together_send_each_other_no_table(tmp_path: Path) ->
         run_on_workers(scenario, tmp_path, 3)
 
 
-def test_a_slow_sibling_gets_no_further_connections(tmp_path: Path) -> None:
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.pause(2)
-        with patch.object(Link, "_connect", autospec=True, side_effect=Link._connect) as connect:
-            writing = asyncio.create_task(cluster.member(0).map("shop").set("key", 1))
-            await cluster.sleep(0.9)
-            await cluster.resume(2)
-            await writing
-
-        assert [] == connect.call_args_list
-
-    run_on_workers(scenario, tmp_path, 3)
-
-
 def test_a_starting_worker_polls_less_often_if_the_responses_are_slow(tmp_path: Path) -> None:
     async def scenario(cluster: TestCluster) -> None:
         with patch.object(Start, "advance") as advance:  # The start does not end.
-            starting = asyncio.create_task(cluster.add_member(peers=()))
+            starting = asyncio.create_task(cluster.add_member())
             await cluster.sleep(1.0)
             cluster.link(0, 1, latency=0.15)
             await cluster.sleep(1.0)

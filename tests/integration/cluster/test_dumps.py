@@ -12,7 +12,6 @@ import shutil
 import signal
 import socket
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, suppress
@@ -65,12 +64,13 @@ from cache.cluster.wire.registry import Reply
 from cache.codec import encode_key
 from cache.durable import App
 from cache.durable.locations import OnCluster
-from cache.errors import CacheError, ClosedError, ConfigError
+from cache.errors import CacheError, ClosedError, ConfigError, StorageMismatchError
 from cache.exits.deadline import EXIT_TIMEOUT
 from cache.keys import Key
 from cache.testing import TestCluster, run_cluster
+from tests.integration.inside import first_host_folder
 from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.ports import free_port, host_address
 
 KEYS: Final = {f"key-{number}": number for number in range(300)}
 HOUR: Final = 3600.0
@@ -78,14 +78,25 @@ HOUR: Final = 3600.0
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A short path: that of a Unix socket has 107 bytes."""
-    with tempfile.TemporaryDirectory(prefix="pc") as made:
-        yield Path(made)
+    with first_host_folder() as made:
+        yield made
+
+
+def of_worker(folder: Path, **settings: Any) -> ClusterConfig:  # Any: field values
+    """Return the settings of a worker on a host that other hosts can join."""
+    if "peers" not in settings:
+        settings.setdefault("advertise", host_address(folder))
+    return ClusterConfig.local(discovery=Siblings("shop", folder), **settings)
 
 
 def worker(folder: Path, **settings: Any) -> Node:  # Any: field values
     """Return one worker of an application."""
-    return Node(ClusterConfig.local(discovery=Siblings("shop", folder), **settings))
+    return Node(of_worker(folder, **settings))
+
+
+def plain(folder: Path, **settings: Any) -> Node:  # Any: field values
+    """Return a member without siblings, which dumps to `folder`."""
+    return Node(ClusterConfig.local(dump_dir=str(folder), **settings))
 
 
 def dumps(folder: Path) -> list[Path]:
@@ -116,7 +127,7 @@ class Shifted(SystemClock):
 
 
 def later(folder: Path, seconds: float, **settings: Any) -> Node:  # Any: field values
-    config = ClusterConfig.local(discovery=Siblings("shop", folder), **settings)
+    config = of_worker(folder, **settings)
     return Node(config, environment=replace(system_environment(), clock=Later(seconds)))
 
 
@@ -218,7 +229,7 @@ async def test_a_clock_that_jumps_at_a_reboot_expires_no_result(folder: Path) ->
     async with worker(folder) as before:
         await before.map("shop").incr("count")
         done = operations(before)
-    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    config = of_worker(folder)
     rebooted = replace(system_environment(), clock=Shifted(HOUR), clock_origin="another boot")
 
     async with Node(config, environment=rebooted) as after:
@@ -254,16 +265,6 @@ async def test_a_reader_of_a_reliable_topic_goes_on_after_a_restart(folder: Path
             found = [await anext(messages) for _ in range(3)]
 
     assert [(1, 0), (2, 0), (3, 0)] == [(one.value, one.missed) for one in found]
-
-
-async def test_a_worker_that_leaves_others_behind_writes_nothing(folder: Path) -> None:
-    """They are in the same folder, and have its entries."""
-    async with worker(folder) as staying:
-        async with worker(folder) as leaving:
-            await leaving.map("shop").set_many(KEYS)
-
-        assert [] == dumps(folder)
-        assert KEYS == await staying.map("shop").get_many(KEYS)
 
 
 async def test_workers_that_start_at_once_miss_nothing(folder: Path) -> None:
@@ -370,9 +371,10 @@ async def test_a_dump_goes_when_another_member_has_its_entries(
         """Wait for the other worker, because a lone member removes its dump when it starts to serve."""
 
         async def has_company() -> bool:
-            return len(self._membership.members()) == 2
+            return 2 == sum(one.holds_data for one in self._membership.members())
 
-        await eventually(has_company, within=20, what="the other worker")
+        if self._config.data:
+            await eventually(has_company, within=20, what="the other worker")
         await open_dumps(self)
 
     monkeypatch.setattr(service.Dumps, "open", open_in_company)
@@ -572,7 +574,7 @@ async def test_a_clock_that_is_set_forward_costs_no_dump(folder: Path) -> None:
         await first.map("shop").set("key", 1, ttl=HOUR)
 
     environment = replace(system_environment(), clock=Shifted(30 * 24 * HOUR))
-    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    config = of_worker(folder)
     async with Node(config, environment=environment) as after:
         assert 1 == await after.map("shop").get("key")
 
@@ -587,7 +589,7 @@ async def test_entries_expire_across_a_reboot_without_a_boot_id(
         await first.map("shop").set("long", 1, ttl=3 * HOUR)
 
     environment = replace(system_environment(), clock=Shifted(2 * HOUR))
-    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    config = of_worker(folder)
     async with Node(config, environment=environment) as after:
         assert {"long": 1} == await after.map("shop").get_many(["short", "long"])
 
@@ -925,7 +927,7 @@ async def test_a_sibling_dumps_to_its_folder_although_the_environment_has_change
 ) -> None:
     monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
     monkeypatch.setenv("TMPDIR", str(folder))
-    config = ClusterConfig.local(discovery=Siblings("shop"))
+    config = ClusterConfig.local(discovery=Siblings("shop"), advertise=host_address(folder))
     (folder / "other").mkdir()
     async with Node(config) as before:
         await before.map("shop").set_many(KEYS)
@@ -1004,25 +1006,6 @@ async def test_a_host_whose_dump_is_damaged_waits_for_the_others(
     assert int(intact) <= place % len(content)
     assert rest.startswith(f"of {len(content)} bytes were read")
     assert (True, [(True, 11), (True, 12)]) == (has_waited, found)
-
-
-@pytest.mark.parametrize(
-    ("length", "sizes"), [(30, range(1)), (5_000, range(1, len(KEYS)))], ids=["header", "entries"]
-)
-async def test_the_only_host_waits_for_no_other_after_a_torn_dump(
-    folder: Path, length: int, sizes: range, caplog: pytest.LogCaptureFixture
-) -> None:
-    """No other host can bring the missing entries."""
-    async with worker(folder) as first:
-        await first.map("shop").set_many(KEYS)
-    [torn] = dumps(folder)
-    torn.write_bytes(torn.read_bytes()[:length])
-
-    async with worker(folder) as after:
-        assert await after.map("shop").size() in sizes
-
-    warnings = [one.msg.split()[0] for one in caplog.records if one.levelno >= logging.WARNING]
-    assert ["dumps.torn"] == [one for one in warnings if one.startswith("dumps.")]
 
 
 async def test_no_entry_reaches_the_disk_when_dumps_are_turned_off(folder: Path) -> None:
@@ -1131,9 +1114,11 @@ async def test_a_folder_that_cannot_be_written_stops_the_start(folder: Path, fie
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a folder of another user")
-@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
+@pytest.mark.parametrize(
+    ("field", "error"), [("dump_dir", ConfigError), ("data_dir", StorageMismatchError)]
+)
 async def test_a_folder_that_another_user_created_first_stops_the_start(
-    folder: Path, field: str
+    folder: Path, field: str, error: type[CacheError]
 ) -> None:
     """Its owner could put an older dump or log back."""
     shared = folder / "shared"
@@ -1141,7 +1126,7 @@ async def test_a_folder_that_another_user_created_first_stops_the_start(
     shared.chmod(0o1777)
     os.chown(shared / "theirs", 65534, 65534)
 
-    with pytest.raises(ConfigError, match=r"belongs to user 65534.* run this process as that user"):
+    with pytest.raises(error, match=r"belongs to user 65534.* run this process as that user"):
         async with worker(folder, **{field: str(shared / "theirs")}):
             pass
 
@@ -1197,11 +1182,11 @@ async def test_a_dump_that_is_larger_than_the_memory_limit_is_loaded_in_part(fol
 
 async def test_values_above_the_share_of_a_partition_survive_a_restart(folder: Path) -> None:
     """The limit is the member's, so the latest values that fit stay."""
-    async with worker(folder) as first:
+    async with plain(folder) as first:
         for number in range(6):
             await first.map("shop").set(number, bytes(100_000))
 
-    async with worker(folder, limits=LimitsConfig(memory_bytes_max=350_000)) as after:
+    async with plain(folder, limits=LimitsConfig(memory_bytes_max=350_000)) as after:
         assert {3, 4, 5} == set(await after.map("shop").get_many(range(6)))
 
 
@@ -1875,7 +1860,7 @@ async def test_a_clock_that_is_ahead_after_a_reboot_advances_no_version(folder: 
     """That clock inflates the age of the dump, and the running member would adopt the result."""
     async with worker(folder) as first:
         await first.map("shop").set("key", 1)
-    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    config = of_worker(folder)
     rebooted = replace(system_environment(), clock=Shifted(HOUR), clock_origin="another boot")
 
     async with worker(folder, data=False), Node(config, environment=rebooted) as after:
@@ -1903,7 +1888,7 @@ async def test_a_load_ages_entries_renews_deletes_and_advances_the_clock(
     folder: Path, joins: bool
 ) -> None:
     """The writer's wall clock was ahead, and the next start is an hour later."""
-    config = ClusterConfig.local(discovery=Siblings("shop", folder))
+    config = of_worker(folder)
     ahead = replace(system_environment(), clock=Shifted(5 * HOUR))
     async with Node(config, environment=ahead) as first:
         await first.map("shop").set_many({"kept": 1, "deleted": 1}, ttl=2 * HOUR)
@@ -1921,17 +1906,6 @@ async def test_a_load_ages_entries_renews_deletes_and_advances_the_clock(
         assert 0 < (await shop.ttl("kept") or 0) <= HOUR
         await shop.set("kept", 2)
         assert 2 == await shop.get("kept")
-
-
-async def test_a_restart_of_the_only_host_does_not_renew_tombstones(folder: Path) -> None:
-    """Otherwise frequent reloads would keep every tombstone."""
-    async with worker(folder, tombstone_lifetime=HOUR) as first:
-        await first.map("shop").set("key", 1)
-        await first.map("shop").delete("key")
-
-    async with worker(folder, tombstone_lifetime=5 * HOUR) as after:
-        copy = after._services.replication.replicas[after.map("shop").partition_of("key")]
-        assert copy.entries("shop")[encode_key("key")].expires_at <= Later(HOUR).monotonic()
 
 
 async def test_a_fifo_is_no_dump(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -1978,7 +1952,7 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
     folder: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     """The old member has migrated everything to the new one, which still loads."""
-    [old] = await filled([worker(folder, partition_count=8)])
+    [old] = await filled([plain(folder, partition_count=8)])
     loading, loaded = asyncio.Event(), asyncio.Event()
 
     async def bring(self: service.Dumps) -> None:
@@ -1988,7 +1962,7 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
     monkeypatch.setattr(service.Dumps, "_send_found", bring)
     if ending == "failed":
         monkeypatch.setattr(SharedPort, "open", AsyncMock(side_effect=ConfigError("no port")))
-    node = worker(folder, partition_count=8, resp_bind="127.0.0.1:0")
+    node = plain(folder, partition_count=8, resp_bind="127.0.0.1:0", peers=(old.address,))
     new: Node | ClusterCache[int] = ClusterCache(node.config, "shop") if "cache" in ending else node
     starting = asyncio.ensure_future(new.__aenter__())
     await loading.wait()
@@ -1998,7 +1972,7 @@ async def test_a_member_that_stops_during_its_start_keeps_what_it_took_over(
     await (node.wait_closed() if ending == "failed" else new.close())
     await asyncio.gather(starting, return_exceptions=True)
 
-    async with worker(folder, partition_count=8) as after:
+    async with plain(folder, partition_count=8) as after:
         assert KEYS == await after.map("shop").get_many(KEYS)
 
 
@@ -2479,7 +2453,7 @@ async def test_a_start_creates_no_folder_that_others_may_write_to(folder: Path, 
     """A daemon may run with a umask of 0, and whoever may write to a folder can replace what it holds."""
     config = ClusterConfig.local(bind="127.0.0.1:0", data_dir=str(folder / "volume" / "data"))
     changes: dict[str, Any] = {  # Any: field values
-        "siblings": {"discovery": Siblings("shop", folder)},
+        "siblings": {"discovery": Siblings("shop", folder), "advertise": host_address(folder)},
         "named": {"name": "one", "dump_lifetime": None},
         "unnamed": {},
     }
@@ -2626,49 +2600,6 @@ async def test_hosts_with_a_lower_replica_count_load_their_dumps_once_all_have_s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", ["memory", "max_entries"])
-async def test_a_reload_does_not_migrate_everything_into_the_first_new_worker(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, limit: str
-) -> None:
-    """The old workers keep serving until the other new ones have joined."""
-    monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 20.0)
-    monkeypatch.setattr("cache.cluster.leaving.RELOAD_TIMEOUT", 20.0)
-    old = await five_with_more_than_one_holds(folder, limit)
-    async with AsyncExitStack() as stack:
-        new = [await stack.enter_async_context(limited(folder, limit))]
-        closing = asyncio.gather(*(one.drain() for one in old))
-        for _ in range(4):
-            assert len(KEYS) == len(await new[0].map("shop").get_many(KEYS))
-            has_left = any(one.leaving for one in new[0].members())
-            new.append(await stack.enter_async_context(limited(folder, limit)))
-        receipts = await closing
-        size = await new[0].map("shop").size()
-        await asyncio.gather(*(one.close() for one in new))
-
-    assert not has_left
-    assert all(one.complete for one in receipts)
-    assert len(KEYS) == size
-
-
-@pytest.mark.slow
-async def test_a_reload_does_not_migrate_everything_into_a_job_runner(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The new workers need longer to start than a single closing member would wait."""
-    monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 0.0)
-    monkeypatch.setattr("cache.cluster.leaving.RELOAD_TIMEOUT", 20.0)
-    *old, runner = await five_with_more_than_one_holds(folder, "memory")
-    async with AsyncExitStack() as stack:
-        closing = asyncio.gather(*(one.drain() for one in old))
-        new = [await stack.enter_async_context(limited(folder, "memory")) for _ in old]
-        await closing
-        size = await runner.map("shop").size()
-        await asyncio.gather(*(one.close() for one in (*new, runner)))
-
-    assert len(KEYS) == size
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("limit", ["memory", "max_entries"])
 async def test_a_full_stop_evicts_nothing_although_one_worker_announces_it_last(
     folder: Path, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
@@ -2719,7 +2650,7 @@ async def test_a_full_stop_waits_for_a_slow_flush_and_evicts_nothing(
                 services.commits.trim(ownership, ["shop"])
         else:
             await eventually(has_waited, within=15.0, what="ten checks of the closing members")
-            assert [False] * 5 == [one.leaving for one in slow.members()]
+            assert [False] * 5 == [one.leaving for one in slow.members() if one.holds_data]
 
     async def wait_briefly(leaving: Leaving, footprint: Footprint, _: float) -> None:
         await until_capacity(leaving, footprint, 0.0)
@@ -2742,7 +2673,7 @@ async def test_members_leave_with_a_warning_if_too_few_stay(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 0.1)
-    monkeypatch.setattr("cache.cluster.leaving.RELOAD_TIMEOUT", 0.1)
+    monkeypatch.setattr("cache.cluster.leaving.STARTER_TIMEOUT", 0.1)
     first, *others, last = await five_with_more_than_one_holds(folder, "memory")
 
     await first.close()
@@ -3045,19 +2976,3 @@ async def test_a_replica_returns_an_entry_whose_results_exceed_a_frame(folder: P
 
         assert isinstance(reply, Entries)
         assert {one.id for one in done} <= {one.id for one in reply.operations}
-
-
-async def test_workers_below_the_member_quorum_start_in_turn_once_the_dump_is_loaded(
-    folder: Path,
-) -> None:
-    """The first worker keeps the dump until the quorum is met, but the second has nothing to wait for."""
-    async with worker(folder, partition_count=2) as before:
-        await before.map("shop").set("n", 1)
-
-    async with AsyncExitStack() as stack, asyncio.timeout(5.0):
-        workers = [worker(folder, partition_count=2, member_quorum=3) for _ in range(3)]
-        for one in workers:
-            stack.push_async_callback(one.abort)
-            await one.start()
-
-        assert 2 == await workers[-1].map("shop").incr("n")

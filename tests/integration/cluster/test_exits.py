@@ -1,4 +1,4 @@
-"""A blocking cache keeps its entries through every kind of orderly process exit."""
+"""A member keeps its entries through every kind of orderly process exit."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import Final
 import pytest
 
 from tests.docs.documented import ROOT
+from tests.ports import host_address
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -22,8 +23,10 @@ Run = Callable[[str], tuple[int, str]]
 PRELUDE: Final = """
 import asyncio, multiprocessing, os, signal, sys, threading
 from cache import SyncCache
+from cache.cluster.membership.joining import Joiner
 
-URL = "cluster://siblings/shop?replica_count=1&directory="
+Joiner._must_be_found = lambda _: False  # No other host will dial this one.
+URL = f"cluster://siblings/shop?replica_count=1&advertise={os.environ['ADDRESS']}&directory="
 
 def open_shop():
     return SyncCache.open(URL + sys.argv[1])
@@ -95,8 +98,9 @@ from cache.cluster import Node
 
 async def start(node, start=Node.start):
     await start(node)
-    await node.map("shop").incr("n")
-    signal.raise_signal(signal.SIGTERM)
+    if node.config.data:  # The other node stands for the host.
+        await node.map("shop").incr("n")
+        signal.raise_signal(signal.SIGTERM)
 
 async def work(shop):
     await asyncio.Event().wait()
@@ -604,7 +608,7 @@ class Rows(MapStore):
         await asyncio.get_running_loop().run_in_executor(self.pool, print, key, value)
 
 stores = {"shop": StoreConfig(store=Rows(), write="behind", delay=60)}
-shop = SyncCache.open("cluster://siblings/shop?directory=" + sys.argv[1], stores=stores)
+shop = SyncCache.open(URL + sys.argv[1], stores=stores)
 shop.set("ada", 1)
 """
 
@@ -1232,7 +1236,12 @@ def run() -> Iterator[Run]:
         def run(program: str) -> tuple[int, str]:
             command = [sys.executable, "-c", PRELUDE + program, folder]
             done = subprocess.run(
-                command, stdout=subprocess.PIPE, text=True, timeout=90, check=False
+                command,
+                env={**os.environ, "ADDRESS": host_address(folder)},
+                stdout=subprocess.PIPE,
+                text=True,
+                timeout=90,
+                check=False,
             )
             return done.returncode, done.stdout.strip()
 

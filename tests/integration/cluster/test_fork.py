@@ -12,6 +12,8 @@ from typing import Final
 
 import pytest
 
+from tests.ports import host_address
+
 PROGRAM: Final = """
 import asyncio, json, os, signal, warnings
 warnings.simplefilter("ignore")
@@ -86,7 +88,7 @@ import gc, os, sys, warnings
 warnings.simplefilter("ignore")
 from cache import SyncCache
 
-with SyncCache.open("cluster://siblings/shop") as shop:
+with SyncCache.open("cluster://siblings/shop" + sys.argv[1]) as shop:
     shop.set("ada", 1)
     gc.disable()
     if os.fork() == 0:
@@ -207,12 +209,13 @@ def test_a_grandchild_keeps_the_files_that_the_child_has_opened(tmp_path: Path) 
     assert [] == json.loads(run.stdout)
 
 
-def test_a_child_that_closes_all_descriptors_keeps_its_new_files() -> None:
+@pytest.mark.parametrize("query", ["", "?advertise={}"], ids=["store", "member"])
+def test_a_child_that_closes_all_descriptors_keeps_its_new_files(query: str) -> None:
     """A daemon does that, so its files get the numbers of the parent's sockets."""
     with tempfile.TemporaryDirectory(prefix="pc") as folder:  # A Unix socket needs a short path.
         run = subprocess.run(
-            [sys.executable, "-c", DAEMON],
-            env={**os.environ, "TMPDIR": folder, "XDG_RUNTIME_DIR": ""},
+            [sys.executable, "-c", DAEMON, query.format(host_address(folder))],
+            env={**os.environ, "XDG_RUNTIME_DIR": folder},
             capture_output=True,
             text=True,
             timeout=20,

@@ -32,7 +32,7 @@ from tests.docs.documented import ROOT
 from tests.fake_dns import fake_dns
 from tests.integration.cluster.test_siblings import Worker, all_do, workers
 from tests.integration.waiting import eventually
-from tests.ports import free_port, free_ports
+from tests.ports import free_port, free_ports, host_address
 
 SECRET: Final = "a shared secret"
 WORKERS: Final = 2
@@ -312,7 +312,13 @@ async def test_a_redis_port_that_another_program_has_is_a_warning(
     def worker() -> Node:
         siblings = Siblings("test", folder)
         return Node(
-            siblings_config("test", discovery=siblings, resp_bind=address, join_timeout=0.5)
+            siblings_config(
+                "test",
+                discovery=siblings,
+                advertise=host_address(folder),
+                resp_bind=address,
+                join_timeout=0.5,
+            )
         )
 
     def warnings() -> list[str]:
@@ -378,7 +384,8 @@ async def test_workers_keep_to_their_range_of_ports(folder: Path) -> None:
 async def test_a_full_range_of_ports_is_named(folder: Path) -> None:
     """The next worker must not try to join through port 0."""
     port = free_port()
-    url = f"cluster://siblings/shop?directory={folder}&port_range={port}-{port}"
+    url = f"cluster://siblings/shop?directory={folder}&advertise={host_address(folder)}"
+    url += f"&port_range={port}-{port}"
 
     async with cache.open(url):
         with pytest.raises(OSError, match=r"all ports of port_range.* each cache and each App"):
@@ -390,7 +397,8 @@ async def test_a_new_worker_waits_for_the_port_of_an_old_one(
 ) -> None:
     """A failed start would make gunicorn stop all its workers."""
     port = free_port()
-    url = f"cluster://siblings/shop?directory={folder}&port_range={port}-{port}&leave_timeout=60"
+    url = f"cluster://siblings/shop?directory={folder}&advertise={host_address(folder)}"
+    url += f"&port_range={port}-{port}&leave_timeout=60"
 
     async def is_waiting() -> bool:
         return "cache.awaits_port" in caplog.text

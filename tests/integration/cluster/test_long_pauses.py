@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Sequence
 from itertools import permutations
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,7 +14,6 @@ from cache.cluster.partitions.service import LONG_SEARCH_TIMEOUT
 from cache.cluster.partitions.stalls import MERGE_SECONDS
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of
-from tests.simulations.reloads import blocked
 
 LIFETIME = 20.0
 KEYS = dict.fromkeys(range(60), "old")
@@ -104,96 +102,17 @@ def test_deleted_keys_stay_deleted_after_a_pause_that_spans_a_deploy(
     )
 
 
-@pytest.mark.parametrize("kept", [KEPT, {}], ids=["entries", "empty"])
-@pytest.mark.parametrize("has_lite_member", [False, True])
-def test_a_paused_script_restores_no_deleted_key_after_a_reload(
-    tmp_path: Path, kept: dict[int, str], *, has_lite_member: bool
-) -> None:
-    """A lite member keeps the table, which then marks all partitions as lost."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        await delete_during_pause(cluster, [0])
-        if has_lite_member:
-            await cluster.add_member(peers=(), data=False)
-        await cluster.member(1).map("m").delete_many(list(KEYS.keys() - kept.keys()))
-        await cluster.sleep(150.0)  # The records of the deletes would cause a dump.
-        await cluster.remove_member(1)
-        await cluster.sleep(LIFETIME)  # A lite member records a write outage meanwhile.
-        await cluster.add_member(peers=())
-
-        await cluster.resume(0)
-
-        assert kept == await read_all(cluster, 0)
-
-    blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
-
-
-@pytest.mark.parametrize("delay", [0.0, 0.005, 0.01, 0.02, 0.04, 0.1])
-def test_a_paused_script_restores_no_key_whose_partition_passed_through_a_dump(
-    tmp_path: Path, delay: float
-) -> None:
-    """The new worker takes some partitions directly, and the lite member keeps the table."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        for _ in range(2):
-            await cluster.add_member(peers=())
-        await cluster.add_member(peers=(), data=False)
-        await cluster.wait_for_convergence()
-        await delete_during_pause(cluster, [0])
-        stop = asyncio.gather(*map(cluster.remove_member, (1, 2, 3)))
-        await cluster.sleep(delay)
-        await asyncio.gather(stop, cluster.add_member(peers=()))
-        await cluster.sleep(5.0)
-
-        await cluster.resume(0)
-
-        assert KEPT == await read_all(cluster, 0)
-
-    blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
-
-
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("gap", [0.0, 1.0, 2.5])
-def test_a_paused_script_restores_no_key_after_a_reload_that_precedes_its_death(
-    tmp_path: Path, seed: int, gap: float
-) -> None:
-    """The table marks the partitions as lost, although the worker's dump refills them."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.add_member(peers=(), data=False)
-        await cluster.member(1).map("m").set_many(KEYS)
-        await cluster.pause(0)
-        await cluster.sleep(gap)
-        await cluster.remove_member(1)
-        worker = await cluster.add_member(peers=())
-        await cluster.sleep(45.0)
-        await worker.map("m").delete_many(list(DELETED))
-        await cluster.sleep(3 * LIFETIME)
-
-        await cluster.resume(0)
-
-        assert KEPT == await read_all(cluster, 0)
-
-    blocked.run_on_workers(scenario, tmp_path, seed=seed, tombstone_lifetime=LIFETIME)
-
-
-@pytest.mark.parametrize(
-    ("is_sibling", "has_lite_member"), [(True, False), (True, True), (False, True)]
-)
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_paused_members_restore_no_key_that_an_empty_replacement_has_deleted(
-    tmp_path: Path, count: int, *, is_sibling: bool, has_lite_member: bool
-) -> None:
+def test_paused_members_restore_no_key_that_an_empty_replacement_has_deleted(count: int) -> None:
     """An application deletes a key after it has changed its source, even if the cache lacks that key."""
 
     async def scenario(cluster: TestCluster) -> None:
-        if has_lite_member:
-            await cluster.add_member(data=False, **peers)
+        await cluster.add_member(data=False)
         await cluster.member(0).map("m").set_many(KEYS)
         for member in range(count):
             await cluster.pause(member)
         await cluster.sleep(LIFETIME + 10)
-        replacement = await cluster.add_member(**peers)
+        replacement = await cluster.add_member()
         await cluster.sleep(2 * LIFETIME)
         await replacement.map("m").delete_many(list(DELETED))
         await cluster.sleep(3 * LIFETIME)
@@ -203,43 +122,7 @@ def test_paused_members_restore_no_key_that_an_empty_replacement_has_deleted(
 
         assert {} == await read_all(cluster, replacement.index)
 
-    peers: dict[str, Any] = {"peers": ()} if is_sibling else {}  # Any: field values
-    if is_sibling:
-        blocked.run_on_workers(scenario, tmp_path, count, tombstone_lifetime=LIFETIME)
-    else:
-        run_cluster(scenario, size=count, partition_count=16, tombstone_lifetime=LIFETIME)
-
-
-@pytest.mark.parametrize(
-    "restarts", [(), (8,), (8, 16), (16,), (16, 28), (8, 16, 24, 32), (40,)], ids=str
-)
-@pytest.mark.parametrize("resumed_at", [14, 22, 26, 34, 42, 50, 66])
-@pytest.mark.parametrize("downtime", [0.0, 30.0])
-def test_no_order_of_restarts_lets_a_paused_script_restore_a_key(
-    tmp_path: Path, restarts: tuple[int, ...], resumed_at: int, downtime: float
-) -> None:
-    """The times count the seconds for which workers have served since the pause."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        worker, served = cluster.member(1), 4
-        await worker.map("m").set_many(KEYS)
-        await cluster.pause(0)
-        await cluster.sleep(served)
-        await worker.map("m").delete_many(list(DELETED))
-        for instant in (one for one in restarts if one < resumed_at):
-            await cluster.sleep(instant - served)
-            await cluster.remove_member(worker.index)
-            await cluster.sleep(downtime)
-            worker, served = await cluster.add_member(peers=()), instant
-        await cluster.sleep(resumed_at - served)
-
-        await cluster.resume(0)
-
-        await cluster.wait_for_convergence()
-        await cluster.sleep(5.0)
-        assert KEPT == await cluster.member(0).map("m").get_many(list(KEYS))
-
-    blocked.run_on_workers(scenario, tmp_path, tombstone_lifetime=LIFETIME)
+    run_cluster(scenario, size=count, partition_count=16, tombstone_lifetime=LIFETIME)
 
 
 @pytest.mark.parametrize("gap", [0.0, 6.0])

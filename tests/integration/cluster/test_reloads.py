@@ -37,9 +37,9 @@ from cache.codec import encode_key, encode_value
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.integrations.rate import count_hit
 from cache.testing import TestCluster, run_cluster
-from tests.integration.inside import add_hosts, node_of, run_on
+from tests.integration.inside import add_hosts, node_of, run_on, run_on_workers
 from tests.ports import free_port
-from tests.simulations.reloads import blocked, outages, simulated
+from tests.simulations.reloads import outages, simulated
 
 COUNTERS = {f"counter-{number}": 1 for number in range(30)}
 
@@ -1152,22 +1152,22 @@ def test_a_first_worker_below_the_member_quorum_keeps_its_dump_until_it_has_back
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("shop").set_many(entries)
         await asyncio.gather(cluster.remove_member(0), cluster.remove_member(1))
-        first = await cluster.add_member(peers=())
+        first = await cluster.add_member()
         await cluster.sleep(5.0)
         if second_joins:
-            await cluster.add_member(peers=())
+            await cluster.add_member()
 
         folder = node_of(cluster, first.index)._services.dumps.folder.path
         assert folder is not None
         await cluster.kill(first.index)
-        workers = await asyncio.gather(*(cluster.add_member(peers=()) for _ in range(2)))
+        workers = await asyncio.gather(*(cluster.add_member() for _ in range(2)))
 
         await cluster.wait_for_convergence()
         assert entries == await workers[0].map("shop").get_many(list(entries))
         await cluster.sleep(3.0)
         assert [] == dumps_in(folder)
 
-    blocked.run_on_workers(scenario, tmp_path, member_quorum=2)
+    run_on_workers(scenario, tmp_path, member_quorum=2)
 
 
 async def test_a_call_does_not_wait_without_end_for_the_member_quorum(tmp_path: Path) -> None:

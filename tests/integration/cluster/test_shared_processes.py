@@ -16,7 +16,7 @@ import pytest
 from cache.cluster import Node
 from cache.cluster.maps.caller import DistributedMap
 from cache.cluster.shared_reads.cells import name_prefix
-from tests.integration.cluster.test_siblings import Worker, config, workers
+from tests.integration.cluster.test_siblings import Worker, config, holders, place, workers
 from tests.integration.waiting import eventually
 
 pytestmark = [
@@ -68,7 +68,7 @@ class Readers:
     async def settle(self, count: int) -> None:
         async def is_settled() -> bool:
             owners = {row.owner for row in self.node.partition_table().rows}
-            return count == len(owners) == len(self.node.members()) and self.node.stats().settled
+            return count == len(owners) == len(holders(self.node)) and self.node.stats().settled
 
         await eventually(is_settled, within=30, what=f"{count} owners")
 
@@ -78,7 +78,7 @@ async def test_no_stale_value_is_read_while_owners_fork_pause_and_die() -> None:
         settings = config(Path(folder), partition_count=8, leave_timeout=1.0)
         async with workers(2) as (killed, paused), Node(settings) as node:
             for worker in (killed, paused):
-                await worker.do("start", directory=folder, partition_count=8)
+                await worker.do("start", **place(Path(folder)), partition_count=8)
             readers = Readers(node)
             await readers.settle(3)
             async with asyncio.TaskGroup() as group:

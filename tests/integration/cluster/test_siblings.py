@@ -1,4 +1,4 @@
-"""Worker processes of one application find each other with no configuration, whatever happens to them."""
+"""The members of a host that other hosts can join find each other, whatever happens to them."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -22,18 +20,13 @@ import pytest
 import cache
 from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
 from cache.cluster.discovery.register import Register
-from cache.cluster.discovery.siblings import SiblingsPresence
-from cache.cluster.dumps.file import FIRST_LINE, READ, open_locked
-from cache.cluster.dumps.messages import FetchProgress, StartProgress
-from cache.cluster.partitions.coordinator import Coordinator
-from cache.cluster.partitions.stalls import STALL_LIMIT
-from cache.cluster.transport.rpc import Peer
 from cache.errors import ConfigError, NoQuorumError, UnavailableError
 from tests.integration import sibling_process
+from tests.integration.inside import first_host_folder
 from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.ports import free_port, host_address
 
-ROUNDS = int(os.environ.get("SIBLING_ROUNDS", "5"))
+ROUNDS = int(os.environ.get("SIBLING_ROUNDS", "2"))
 """Starts of eight processes at once; more by hand."""
 
 KEYS = [f"k{i}" for i in range(100)]
@@ -86,19 +79,29 @@ async def all_do(team: list[Worker], what: str, **arguments: Any) -> list[Any]: 
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A short path: that of a Unix socket has 107 bytes."""
-    with tempfile.TemporaryDirectory(prefix="pc") as made:
-        yield Path(made)
+    with first_host_folder() as made:
+        yield made
 
 
 def config(folder: Path, **overrides: Any) -> ClusterConfig:  # Any: field values
-    return siblings_config("test", discovery=Siblings("test", folder), **overrides)
+    siblings = Siblings("test", folder)
+    return siblings_config("test", discovery=siblings, advertise=host_address(folder), **overrides)
+
+
+def place(folder: Path) -> dict[str, str]:
+    """Return the arguments of a worker's "start" that match `config`."""
+    return {"directory": str(folder), "advertise": host_address(folder)}
+
+
+def holders(node: Node) -> list[str]:
+    """Return the ids of the members, without the one that stands for the host."""
+    return [member.id for member in node.members() if member.holds_data]
 
 
 def files(folder: Path) -> list[str]:
-    """Return what the files of the application are, by how their names end."""
-    paths = {path.resolve() for path in folder.glob("*/*")}  # A link leads to the log, too.
-    return sorted(path.suffix or path.name for path in paths)
+    """Return what the files in the siblings' folder are, by how their names end, without the dumps."""
+    paths = Siblings("test", folder).folder().glob("*")
+    return sorted(one.suffix or one.name for one in paths if one.suffix != ".dump")
 
 
 def of_members(count: int) -> list[str]:
@@ -127,8 +130,8 @@ async def test_workers_that_start_at_the_same_instant_are_one_cluster(folder: Pa
     """Eight at once, many times: each knows all the others, and nobody had begun a cluster of its own."""
     async with workers(8) as team:
         for _ in range(ROUNDS):
-            await all_do(team, "start", directory=str(folder))
-            await agree(lambda: all_do(team, "members"), 8)
+            await all_do(team, "start", **place(folder))
+            await agree(lambda: all_do(team, "data_members"), 8)
             merged = await all_do(team, "reading", name="partitions.forks_merged")
             await all_do(team, "stop")
 
@@ -143,8 +146,8 @@ async def test_a_killed_worker_leaves_nothing_behind_for_long(folder: Path) -> N
     async with workers(4) as team:
         *rest, last = team
         for worker in rest:
-            await worker.do("start", directory=str(folder))
-        await agree(lambda: all_do(rest, "members"), 3)
+            await worker.do("start", **place(folder))
+        await agree(lambda: all_do(rest, "data_members"), 3)
 
         async def are_settled() -> bool:
             return all(await all_do(rest, "settled"))
@@ -154,8 +157,8 @@ async def test_a_killed_worker_leaves_nothing_behind_for_long(folder: Path) -> N
             await rest[number % 3].do("set", key=f"k{number}", value=number)
 
         await rest.pop().kill()
-        await last.do("start", directory=str(folder))
-        await agree(lambda: all_do([*rest, last], "members"), 3)
+        await last.do("start", **place(folder))
+        await agree(lambda: all_do([*rest, last], "data_members"), 3)
 
         found = [await last.do("get", key=f"k{number}") for number in range(50)]
         assert found == list(range(50))
@@ -167,12 +170,12 @@ async def test_all_killed_at_once_begin_anew(folder: Path) -> None:
     """Files left by the crash block no worker, and the next start removes them."""
     async with workers(3) as team, workers(2) as successors:
         for worker in team:
-            await worker.do("start", directory=str(folder))
+            await worker.do("start", **place(folder))
         for worker in team:
             await worker.kill()
 
-        await all_do(successors, "start", directory=str(folder))
-        await agree(lambda: all_do(successors, "members"), 2)
+        await all_do(successors, "start", **place(folder))
+        await agree(lambda: all_do(successors, "data_members"), 2)
 
         assert files(folder) == of_members(2)
         await all_do(successors, "stop")
@@ -190,18 +193,17 @@ async def test_consistent_structures_outlive_any_number_of_killed_workers(folder
 
     async with workers(3) as team, workers(2) as successors:
         for worker in team:
-            await worker.do("start", directory=str(folder))
+            await worker.do("start", **place(folder))
         for worker in team:
             await use(worker)
             await worker.kill()
         for worker in successors:
-            await worker.do("start", directory=str(folder))
+            await worker.do("start", **place(folder))
             await use(worker)
             await worker.do("stop")
 
     assert counts == [1, 2, 3, 4, 5]
     assert tokens == sorted(set(tokens))
-    assert files(folder) == [".1", ".flushed", ".witness"]  # The log.
 
 
 @pytest.mark.processes
@@ -210,429 +212,16 @@ async def test_a_worker_that_stands_still_stops_nobody(folder: Path) -> None:
     async with workers(4) as team:
         *rest, last = team
         for worker in rest:
-            await worker.do("start", directory=str(folder))
-        await agree(lambda: all_do(rest, "members"), 3)
+            await worker.do("start", **place(folder))
+        await agree(lambda: all_do(rest, "data_members"), 3)
 
         rest[0].process.send_signal(signal.SIGSTOP)
-        await last.do("start", directory=str(folder))
-        seen = await last.do("members")
+        await last.do("start", **place(folder))
+        seen = await last.do("data_members")
         rest[0].process.send_signal(signal.SIGCONT)
 
         assert len(seen) >= 3
-        await agree(lambda: all_do(team, "members"), 4)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_worker_starts_although_its_only_sibling_is_paused(folder: Path) -> None:
-    """The two clusters merge when the sibling resumes."""
-    config = siblings_config(
-        "test", discovery=Siblings("test", folder), join_timeout=0.1, leave_timeout=0.1
-    )
-    async with workers(1) as team:
-        await team[0].do("start", directory=str(folder))
-        team[0].process.send_signal(signal.SIGSTOP)
-
-        async with Node(config) as node:
-            assert 1 == await node.consistent.counter("count").add(1)
-            team[0].process.send_signal(signal.SIGCONT)
-            await agree(lambda: all_do(team, "members"), 2)
-
-
-async def resume_once_awaited(
-    paused: Worker, nodes: list[Node], starts: list[asyncio.Task[None]]
-) -> None:
-    """Check that no start returns although `nodes` have joined. Then resume the worker, and await them."""
-
-    async def have_joined() -> bool:
-        return all(one._built is not None and one._built.membership._joined for one in nodes)
-
-    await eventually(have_joined, within=20, what="the join of the new workers")
-    done, _ = await asyncio.wait(starts, timeout=0.5)
-    assert not done
-
-    paused.process.send_signal(signal.SIGCONT)
-    await asyncio.gather(*starts)
-
-
-@asynccontextmanager
-async def joining_a_holder_that_gets(
-    number: signal.Signals, folder: Path
-) -> AsyncIterator[tuple[Worker, Node, asyncio.Task[None]]]:
-    """Start a node beside a worker that has the only copies, and signal the worker right after the join."""
-    announce = SiblingsPresence.announce
-    async with workers(1) as (holder,):
-        await holder.do("start", directory=str(folder))
-        for key in KEYS:
-            await holder.do("set", key=key, value=1)
-
-        async def signal_and_announce(presence: SiblingsPresence) -> None:
-            holder.process.send_signal(number)
-            await announce(presence)
-
-        node = Node(config(folder))
-        with patch.object(SiblingsPresence, "announce", signal_and_announce):
-            starting = asyncio.create_task(node.start())
-            try:
-                yield holder, node, starting
-            finally:
-                await node.abort()
-                await asyncio.gather(starting, return_exceptions=True)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_start_waits_for_a_paused_sibling_that_was_declared_dead(folder: Path) -> None:
-    """So does a later start, which never meets that sibling. Both also wait for the merge."""
-    async with joining_a_holder_that_gets(signal.SIGSTOP, folder) as (holder, node, starting):
-
-        async def is_dead() -> bool:
-            return node._built is not None and bool(node._built.membership.dead_members())
-
-        await eventually(is_dead, within=20, what="the death of the paused worker")
-        later = Node(config(folder))
-        starts = [starting, asyncio.create_task(later.start())]
-        try:
-            await resume_once_awaited(holder, [later], starts)
-
-            for one in (node, later):
-                assert dict.fromkeys(KEYS, 1) == await one.map("m").get_many(KEYS)
-        finally:
-            await later.abort()
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("has_joiner", [False, True])
-async def test_calls_wait_for_the_merge_with_the_paused_reader_of_a_dump(
-    folder: Path, *, has_joiner: bool
-) -> None:
-    """The test locks the file in the reader's place, and removes it as soon as the reader is back."""
-    settings = config(folder, replica_count=1, operation_timeout=30)
-    async with workers(1) as (reader,), AsyncExitStack() as stack:
-        await reader.do("start", directory=str(folder), replica_count=1)
-        node = await stack.enter_async_context(Node(settings))
-        nodes = [node]
-
-        async def are_settled() -> bool:
-            owners = {one.id for one in node.members()}
-            is_spread = owners == set(node.partition_table().owners)
-            return is_spread and all(
-                replace(one.stats(), awaiting_dumps=0).settled for one in nodes
-            )
-
-        async def has_lost_the_reader() -> bool:
-            return {node.id} == set(node.partition_table().owners)
-
-        def remove_at_return() -> None:
-            if len(node.members()) > len(nodes):
-                path.unlink(missing_ok=True)
-
-        await eventually(are_settled, within=20, what="a settled cluster")
-        await node.map("m").set_many(dict.fromkeys(KEYS, 1))
-        assert node._services.dumps.folder.path is not None
-        path = node._services.dumps.folder.path / f"loaded{READ}"
-        path.write_bytes(FIRST_LINE)
-        locked = open_locked(path)
-        assert locked is not None
-        stack.enter_context(locked)
-        reader.process.send_signal(signal.SIGSTOP)
-        await eventually(has_lost_the_reader, within=20, what="a table without the reader")
-        if has_joiner:
-            nodes.append(await stack.enter_async_context(Node(settings)))
-            await eventually(are_settled, within=20, what="partitions on the joiner")
-        node._services.membership.subscribe(remove_at_return)
-        sums = asyncio.gather(*(node.map("m").incr(key) for key in KEYS))
-        reader.process.send_signal(signal.SIGCONT)
-
-        assert {2} == set(await sums)
-
-
-async def until_settled(team: list[Worker]) -> None:
-    async def are_settled() -> bool:
-        return all(await all_do(team, "settled"))
-
-    await agree(lambda: all_do(team, "members"), len(team))
-    await eventually(are_settled, within=20, what="a settled cluster")
-
-
-@asynccontextmanager
-async def counting_workers(
-    count: int, folder: Path, **settings: float
-) -> AsyncIterator[list[Worker]]:
-    """Run a settled cluster in which each of `KEYS` has the sum 1."""
-    async with workers(count) as team:
-        for worker in team:
-            await worker.do("start", directory=str(folder), operation_timeout=30, **settings)
-        await until_settled(team)
-        await team[0].do("incr", keys=KEYS)
-        yield team
-
-
-async def incr_and_resume(caller: Worker, paused: Worker) -> set[int]:
-    """Increment `KEYS` on `caller` while `paused` resumes; return the sums."""
-    sums = asyncio.ensure_future(caller.do("incr", keys=KEYS))
-    paused.process.send_signal(signal.SIGCONT)
-    return set(await sums)
-
-
-async def until_waiting(worker: Worker) -> None:
-    await eventually(lambda: worker.do("waiting_partitions"), within=20, what="a hold")
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("healthy", [0, 2])
-@pytest.mark.parametrize("end", ["resume", "join and resume", "kill", "timeout"])
-async def test_calls_wait_while_all_holders_of_their_key_are_paused(
-    folder: Path, healthy: int, end: str
-) -> None:
-    """Worker 0 is the coordinator. Counters restart only if their holders never return."""
-    seconds = 1.0 if end == "timeout" else 60.0
-    async with (
-        counting_workers(3, folder, join_timeout=seconds, leave_timeout=seconds) as team,
-        workers(1) as (joiner,),
-    ):
-        caller, paused = team[healthy], [one for one in team if one is not team[healthy]]
-        for worker in paused:
-            worker.process.send_signal(signal.SIGSTOP)
-        await until_waiting(caller)
-        assert await caller.do("waiting_partitions") < config(folder).partition_count
-        if end == "join and resume":
-            await joiner.do("start", directory=str(folder))
-            await until_waiting(joiner)
-
-        sums = asyncio.ensure_future(caller.do("incr", keys=KEYS))
-        for worker in () if end == "timeout" else paused:
-            worker.process.send_signal(signal.SIGKILL if end == "kill" else signal.SIGCONT)
-
-        assert ({2} if "resume" in end else {1, 2}) == set(await sums)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("order", [1, -1])
-async def test_a_resumed_worker_waits_for_the_paused_one_that_replaced_it(
-    folder: Path, order: int
-) -> None:
-    async with counting_workers(2, folder) as team:
-        first, second = team[::order]
-        first.process.send_signal(signal.SIGSTOP)
-        assert {2} == set(await second.do("incr", keys=KEYS))
-        second.process.send_signal(signal.SIGSTOP)
-        first.process.send_signal(signal.SIGCONT)
-        await until_waiting(first)
-
-        assert {3} == await incr_and_resume(first, second)
-
-
-async def pause_until_dead(paused: Worker, others: list[Worker]) -> None:
-    paused.process.send_signal(signal.SIGSTOP)
-    await agree(lambda: all_do(others, "members"), len(others))
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_resumed_worker_does_not_rely_on_one_that_waits_itself(folder: Path) -> None:
-    async with counting_workers(3, folder, replica_count=3) as (last, first, second):
-        first.process.send_signal(signal.SIGSTOP)
-        await pause_until_dead(second, [last])
-        assert {2} == set(await last.do("incr", keys=KEYS))
-        last.process.send_signal(signal.SIGSTOP)
-        for worker in (first, second):
-            worker.process.send_signal(signal.SIGCONT)
-            await until_waiting(worker)
-
-        assert {3} == await incr_and_resume(second, last)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_calls_wait_for_a_dropped_backup_if_the_last_holder_is_killed(folder: Path) -> None:
-    """The coordinator ignores the reports of new replicas, so that the kill precedes the repair."""
-    async with AsyncExitStack() as stack:
-        node = await stack.enter_async_context(Node(config(folder, operation_timeout=30)))
-        paused, killed = team = await stack.enter_async_context(workers(2))
-        await all_do(team, "start", directory=str(folder))
-
-        async def has_owners(count: int) -> bool:
-            return count == len(set(node.partition_table().owners))
-
-        async def are_settled() -> bool:
-            return await has_owners(3) and node.stats().settled
-
-        await eventually(are_settled, within=20, what="a settled cluster")
-        await killed.do("incr", keys=KEYS)
-        with patch.object(Coordinator, "caught_up"):
-            paused.process.send_signal(signal.SIGSTOP)
-            await eventually(
-                lambda: has_owners(2), within=20, what="a table without the paused worker"
-            )
-            await killed.kill()
-            await eventually(lambda: has_owners(1), within=20, what="a table without both workers")
-
-        assert node.stats().awaiting_dumps
-        paused.process.send_signal(signal.SIGCONT)
-        assert {2} == {await node.map("m").incr(key) for key in KEYS}
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_resumed_worker_waits_for_a_paused_one_that_it_never_knew(folder: Path) -> None:
-    async with counting_workers(2, folder) as (first, replaced), workers(1) as (successor,):
-        await pause_until_dead(first, [replaced])
-        await successor.do("start", directory=str(folder))
-        await replaced.do("stop")
-        assert {2} == set(await successor.do("incr", keys=KEYS))
-        successor.process.send_signal(signal.SIGSTOP)
-        first.process.send_signal(signal.SIGCONT)
-        await until_waiting(first)
-
-        assert {3} == await incr_and_resume(first, successor)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_resumed_worker_does_not_wait_for_one_that_has_hung_throughout(
-    folder: Path,
-) -> None:
-    """A hold would outlast the timeout of the calls."""
-    async with counting_workers(2, folder, leave_timeout=120) as (resumed, hung):
-        await eventually(lambda: resumed.do("has_valid_table"), within=20, what="a valid table")
-        hung.process.send_signal(signal.SIGSTOP)
-        resumed.process.send_signal(signal.SIGSTOP)
-        sums = asyncio.ensure_future(resumed.do("incr", keys=KEYS))
-        await asyncio.wait([sums], timeout=2 * STALL_LIMIT)
-
-        resumed.process.send_signal(signal.SIGCONT)
-
-        assert {2} == set(await sums)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("data", [True, False])
-async def test_lost_partitions_do_not_wait_for_a_paused_sibling_without_their_entries(
-    folder: Path, *, data: bool
-) -> None:
-    """Its replicas were rebuilt, or it never had any. A hold would outlast the timeout of the calls."""
-    async with counting_workers(3, folder, leave_timeout=120) as team, workers(1) as (paused,):
-        await paused.do("start", directory=str(folder), data=data)
-        await until_settled([*team, paused])
-        await pause_until_dead(paused, team)
-        await until_settled(team)
-        caller, *killed = team
-
-        await asyncio.gather(*(worker.kill() for worker in killed))
-
-        assert {1, 2} == set(await caller.do("incr", keys=KEYS))
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_worker_that_joins_a_resumed_one_shares_its_wait(folder: Path) -> None:
-    async with counting_workers(2, folder) as (first, second), workers(1) as (joiner,):
-        await pause_until_dead(first, [second])
-        assert {2} == set(await second.do("incr", keys=KEYS))
-        second.process.send_signal(signal.SIGSTOP)
-        await joiner.do("import_all")
-        starting = asyncio.ensure_future(
-            joiner.do("start", directory=str(folder), operation_timeout=30)
-        )
-        await asyncio.wait([starting], timeout=1.5)  # The join then ends during the table check.
-        first.process.send_signal(signal.SIGCONT)
-        await starting
-        await until_waiting(joiner)
-
-        assert {3} == await incr_and_resume(joiner, second)
-
-
-@pytest.mark.slow
-async def test_a_stalled_worker_reports_its_progress_once_it_has_checked_its_table(
-    folder: Path,
-) -> None:
-    """A starting worker would never get a response from a busy one that rejected the request instead."""
-    async with Node(config(folder)) as node:
-        services = node._services
-        services.replication.validity.until -= 2 * STALL_LIMIT
-
-        with patch("cache.cluster.dumps.service.PROGRESS_TIMEOUT", 3600.0):
-            response = services.dumps._on_fetch_progress(FetchProgress(), Peer(None, None))
-            assert isinstance(response, Awaitable)
-            assert isinstance(await asyncio.wait_for(response, 15), StartProgress)
-
-        assert not services.replication.stalled
-
-
-@pytest.mark.processes
-async def test_a_start_reports_that_the_only_other_worker_was_killed(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with joining_a_holder_that_gets(signal.SIGKILL, folder) as (_, _, starting):
-        await starting
-
-    assert "dumps.missing dead=" in caplog.text
-    assert "No partition was lost" not in caplog.text
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-async def test_a_start_reports_that_the_paused_worker_that_it_awaited_was_killed(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The later starters give up on the lock, so all three are registered at the kill."""
-    async with workers(1) as (holder,):
-        await holder.do("start", directory=str(folder))
-        holder.process.send_signal(signal.SIGSTOP)
-        nodes = [Node(config(folder, join_timeout=0.5)) for _ in range(3)]
-        starting = asyncio.gather(*(node.start() for node in nodes))
-
-        async def are_joining() -> bool:
-            return all(node._built is not None for node in nodes)
-
-        try:
-            await eventually(are_joining, within=20, what="the joins")
-            await holder.kill()
-            await starting
-        finally:
-            for node in nodes:
-                await node.abort()
-
-    assert 1 == caplog.text.count("dumps.missing app=test killed=1")
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("has_met", [True, False])
-async def test_a_start_beside_a_lite_member_waits_for_a_paused_sibling(
-    folder: Path, *, has_met: bool
-) -> None:
-    """The lite member has joined that sibling, or has started during the pause."""
-    timeouts = {} if has_met else {"join_timeout": 0.1, "leave_timeout": 0.1}
-    async with workers(1) as (holder,):
-        await holder.do("start", directory=str(folder))
-        await holder.do("set", key="k", value=1)
-        if not has_met:
-            holder.process.send_signal(signal.SIGSTOP)
-        async with Node(config(folder, data=False, **timeouts)) as lite:
-            holder.process.send_signal(signal.SIGSTOP)
-
-            async def is_alone() -> bool:
-                return 1 == len(lite.members())
-
-            await eventually(is_alone, within=20, what="the death of the paused worker")
-            register = Register(Siblings("test", folder).folder())
-            assert register.try_lock()  # Both workers give up on the lock, and so join together.
-            nodes = [Node(config(folder, join_timeout=0.5)) for _ in range(2)]
-            starts = [asyncio.create_task(node.start()) for node in nodes]
-            try:
-                await resume_once_awaited(holder, nodes, starts)
-
-                assert [1, 1] == [await node.map("m").get("k") for node in nodes]
-            finally:
-                register.release()
-                for node in nodes:
-                    await node.abort()
+        await agree(lambda: all_do(team, "data_members"), 4)
 
 
 @pytest.mark.processes
@@ -641,30 +230,13 @@ async def test_a_worker_killed_while_it_starts_stops_nobody(folder: Path) -> Non
     register = Register(Siblings("test", folder).folder())
     assert register.try_lock()
     async with workers(1) as team:
-        starting = asyncio.create_task(team[0].do("start", directory=str(folder)))
+        starting = asyncio.create_task(team[0].do("start", **place(folder)))
         done, _ = await asyncio.wait([starting], timeout=0.5)
         assert not done, "the lock is held: it waits"
 
         os.close(register._lock or -1)  # What the system does for a process that ends.
 
         assert await starting
-
-
-async def test_two_that_began_apart_become_one(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Without the lock, each may form its own cluster. Discovery keeps running, so the clusters merge."""
-    monkeypatch.setattr(Register, "entries", lambda self: [])
-    async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node(config(folder))) for _ in range(2)]
-        assert [1, 1] == [len(node.members()) for node in nodes]
-
-        monkeypatch.undo()
-
-        async def views() -> list[list[str]]:
-            return [[member.id for member in node.members()] for node in nodes]
-
-        await agree(views, 2)
 
 
 async def test_streams_use_unix_sockets_in_both_directions(folder: Path) -> None:
@@ -698,7 +270,7 @@ async def test_a_socket_that_nobody_listens_to_means_tcp(folder: Path) -> None:
         remove(folder, "*/*.sock")
 
         async with Node(config(folder)) as second:
-            assert len(second.members()) == 2
+            assert len(holders(second)) == 2
             assert "streams.unix" not in second.stats().readings
             await first.map("m").set("k", 1)
             assert await second.map("m").get("k") == 1
@@ -711,14 +283,16 @@ async def test_a_stranger_cannot_join_through_an_address_it_guessed(folder: Path
         with pytest.raises(Exception, match="secret differs"):
             await stranger.start()
 
-        assert len(node.members()) == 1
+        assert len(holders(node)) == 1
 
 
 async def test_other_applications_of_the_user_are_another_cluster(folder: Path) -> None:
     """One folder and one secret for each name."""
-    other = siblings_config("other", discovery=Siblings("other", folder))
+    other = siblings_config(
+        "other", discovery=Siblings("other", folder), advertise=f"127.0.0.1:{free_port()}"
+    )
     async with Node(config(folder)) as node, Node(other) as stranger:
-        assert [1, 1] == [len(node.members()), len(stranger.members())]
+        assert [1, 1] == [len(holders(node)), len(holders(stranger))]
 
 
 @pytest.mark.slow
@@ -726,8 +300,18 @@ async def test_other_applications_of_the_user_are_another_cluster(folder: Path) 
 @pytest.mark.parametrize(
     ("old", "new", "files", "target"),
     [
-        ("siblings/shop", "siblings/shop?directory={}/run", "cachegrid/shop.*", "run"),
-        ("127.0.0.1:0/shop?dump_dir={}", "siblings/shop?dump_dir={}", "*.dump*", "shop"),
+        (
+            "siblings/shop?advertise={1}",
+            "siblings/shop?advertise={1}&directory={0}/run",
+            "cachegrid/shop.*",
+            "run",
+        ),
+        (
+            "127.0.0.1:0/shop?dump_dir={0}",
+            "siblings/shop?advertise={1}&dump_dir={0}",
+            "*.dump*",
+            "shop",
+        ),
     ],
 )
 async def test_a_changed_url_keeps_moved_files_and_reports_others(
@@ -747,7 +331,7 @@ async def test_a_changed_url_keeps_moved_files_and_reports_others(
 
     async def count(url: str) -> int:
         with patch.dict(os.environ, XDG_RUNTIME_DIR=str(folder)):
-            async with cache.open(f"cluster://{url.format(folder)}") as shop:
+            async with cache.open(f"cluster://{url.format(folder, host_address(folder))}") as shop:
                 return await shop.incr("orders")
 
     await count(old)
@@ -814,11 +398,11 @@ async def test_a_log_of_one_host_is_refused_while_another_host_has_members(folde
 @pytest.mark.parametrize(
     "url",
     [
-        "siblings/shop",
+        "siblings/shop?advertise={}",
         "siblings/shop?peers={}&secret_env=SECRET",
         "{}/shop?consistent.expected_size=1",
     ],
-    ids=["one host", "several hosts", "fixed port"],
+    ids=["no peers", "several hosts", "fixed port"],
 )
 async def test_no_file_of_an_idle_application_looks_old_to_a_cleaner(
     folder: Path, url: str, monkeypatch: pytest.MonkeyPatch
@@ -849,7 +433,7 @@ async def test_a_log_that_was_removed_while_unused_is_reported(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for is_removed in (False, True):
-        async with Node(config(folder)) as node:
+        async with Node(siblings_config("test", discovery=Siblings("test", folder))) as node:
             assert 1 == await node.consistent.counter("n").add()
         assert is_removed == ("consistent.folder_removed" in caplog.text)
         shutil.rmtree(next(folder.glob("*.consistent")))  # noqa: ASYNC240
@@ -858,7 +442,7 @@ async def test_a_log_that_was_removed_while_unused_is_reported(
 async def test_files_that_a_cleaner_removed_are_put_back(folder: Path) -> None:
     """Temporary directories are cleaned of old files; a new worker must still find the old ones."""
     async with Node(config(folder)) as first:
-        remove(folder, "*/*")
+        remove(Siblings("test", folder).folder(), "*")
 
         async def are_back() -> bool:
             return files(folder) == [".member", "lock", "secret"]

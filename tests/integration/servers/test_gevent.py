@@ -1,4 +1,4 @@
-"""Blocking caches and tasks in a process that gevent has patched. `test_workers.py` runs gunicorn."""
+"""Members and tasks in a process that gevent has patched. `test_workers.py` runs gunicorn."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from typing import Final
 
 import pytest
 
-from tests.ports import without_strangers
+from tests.ports import host_address, without_strangers
 
 pytestmark = pytest.mark.processes
 
 PATCH: Final = "from gevent import monkey; monkey.patch_all()\n"
 OPEN: Final = """
 import asyncio, os, signal, sys, cache
-shop = cache.SyncCache.open("cluster://siblings/shop?partitions=16", directory=sys.argv[1])
+place = {"directory": sys.argv[1], "advertise": sys.argv[2]}
+shop = cache.SyncCache.open("cluster://siblings/shop?partitions=16", **place)
 """
 
 
@@ -37,7 +38,7 @@ def run(folder: Path, script: str, *, head: str = PATCH + OPEN, code: int = 0) -
     path = folder / "script.py"
     path.write_text(f"{head}import gevent, gevent.event\n{textwrap.dedent(script)}")
     ran = subprocess.run(
-        [sys.executable, path, folder],
+        [sys.executable, path, folder, host_address(folder)],
         env={**os.environ, "PYTHONUNBUFFERED": "1"},
         capture_output=True,
         text=True,

@@ -1,4 +1,4 @@
-"""The entries survive a reload of a real Apache with mod_wsgi."""
+"""The entries of a member survive a reload of a real Apache with mod_wsgi."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import pytest
 import cache
 from tests.integration.servers.running import RunningServer
 from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.ports import free_port, host_address
 
 MODULES: Final = Path("/usr/lib/apache2/modules")
 MOD_WSGI: Final = MODULES / f"mod_wsgi.so-3.{sys.version_info.minor}"
@@ -58,7 +58,8 @@ import cache, mod_wsgi
 from cache.durable import App, SyncApp
 
 def open_shop():
-    return cache.SyncCache.shared("cluster://siblings/shop?directory=" + os.path.abspath("members"))
+    url = "cluster://siblings/shop?advertise=ADDRESS&directory="
+    return cache.SyncCache.shared(url + os.path.abspath("members"))
 
 def open_late():
     is_notified = threading.Event()
@@ -113,7 +114,7 @@ def folder() -> Iterator[Path]:
         pytest.skip("the user `nobody` cannot read this package or its dependencies")
     with tempfile.TemporaryDirectory(prefix="ap") as made:
         Path(made).chmod(0o1777)
-        Path(made, "app.py").write_text(APPLICATION)
+        Path(made, "app.py").write_text(APPLICATION.replace("ADDRESS", host_address(made)))
         Path(made, "log").touch()
         yield Path(made)
 

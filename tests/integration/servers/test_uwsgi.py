@@ -1,4 +1,4 @@
-"""The entries survive every way in which a real uWSGI stops its workers, also during requests."""
+"""The entries of a member survive every way in which a real uWSGI stops its workers, also during requests."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ import pytest
 from cache import SyncCache
 from tests.integration.servers.running import RunningServer
 from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 pytestmark = pytest.mark.processes
 
 RUN_UWSGI: Final = "import pyuwsgi; pyuwsgi.run()"
-URL: Final = "cluster://siblings/shop?partitions=16"
+URL: Final = f"cluster://siblings/shop?partitions=16&advertise=127.0.0.1:{free_port()}"
 APPLICATION: Final = f"""
 import atexit, concurrent.futures, ctypes, multiprocessing, os, pathlib, signal, threading, time
 import cache, pyuwsgi, uwsgi

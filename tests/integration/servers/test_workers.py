@@ -1,4 +1,4 @@
-"""The workers of real servers share one cache, with nothing configured but the application's name."""
+"""Workers of real servers that run a member, as on several hosts, keep its entries when they stop."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 import signal
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,23 +20,11 @@ import pytest
 import cache
 from cache.asyncio_cleanup import time_limit
 from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.ports import free_port, host_address
 
 EXAMPLES: Final = Path(__file__).resolve().parents[3] / "examples" / "workers"
-WORKERS: Final = 4
 KEYS: Final = 40
-SERVERS: Final = {
-    "uvicorn": ["-m", "uvicorn", "--workers", f"{WORKERS}", "--port", "{port}", "fastapi_app:app"],
-    "gunicorn": [
-        *("-m", "gunicorn", "-w", f"{WORKERS}", "--preload", "--bind", "127.0.0.1:{port}"),
-        "flask_app:app",
-    ],
-    # With --preload, the application is imported before gevent patches the standard library.
-    "gevent": [
-        *("-m", "gunicorn", "-w", f"{WORKERS}", "--preload", "--bind", "127.0.0.1:{port}"),
-        *("--worker-class", "gevent", "flask_app:app"),
-    ],
-}
+GUNICORN: Final = ["-m", "gunicorn", "--preload", "--bind", "127.0.0.1:{port}", "flask_app:app"]
 WORKER_CLASSES: Final = {
     "uvicorn": "uvicorn.workers.UvicornWorker",
     "asgi": "asgi",
@@ -46,7 +34,7 @@ DELAYED_APP: Final = """
 import asyncio, os, signal, threading
 import cache, cache.cluster
 
-URL = "cluster://siblings/shop"
+URL = os.environ["CACHE_URL"]
 IS_BLOCKING = "thread" in DELAY
 shop = cache.SyncCache.open(URL) if IS_BLOCKING else cache.open(URL)
 if IS_BLOCKING:
@@ -125,7 +113,7 @@ from fastapi import FastAPI
 import cache
 from cache.durable import App
 
-URL = "cluster://siblings/shop"
+URL = os.environ["CACHE_URL"]
 shop, jobs = cache.open(URL), App(URL)
 
 @jobs.task(retries=0)
@@ -158,7 +146,7 @@ import asyncio, os, signal
 from fastapi import FastAPI
 import cache
 
-shop = cache.SyncCache.open("cluster://siblings/shop")
+shop = cache.SyncCache.open(os.environ["CACHE_URL"])
 shop.start()
 app = FastAPI()
 app.get("/health")(lambda: {"worker": os.getpid()})
@@ -188,17 +176,6 @@ def pre_request(worker, request):
     if request.path == "/hold":
         signal.signal(signal.SIGABRT, signal.SIG_IGN)  # A request that waits in C runs no handler.
         os.kill(os.getpid(), signal.SIGTERM)
-        pair = socket.socketpair()
-        pair[0].recv(1)
-"""
-BLOCKED_HOOK: Final = """
-import signal, socket
-
-timeout = 8
-
-def pre_request(worker, request):
-    if request.path == "/hold":
-        signal.signal(signal.SIGABRT, signal.SIG_IGN)  # A request that waits in C runs no handler.
         pair = socket.socketpair()
         pair[0].recv(1)
 """
@@ -285,7 +262,7 @@ WARMS_AT_IMPORT: Final = """
 import asyncio, cache
 
 async def warm():
-    async with cache.open("cluster://siblings/warm"):
+    async with cache.open("cluster://127.0.0.1:0/warm"):
         pass
 
 asyncio.run(warm())
@@ -293,7 +270,7 @@ asyncio.run(warm())
 OPENS_AT_IMPORT: Final = """
 import cache
 
-blocking = cache.SyncCache.open("cluster://siblings/blocking")
+blocking = cache.SyncCache.open("cluster://127.0.0.1:0/blocking")
 """
 STARTING_HOOK: Final = """
 def post_worker_init(worker):
@@ -353,6 +330,10 @@ def runtime() -> Iterator[Path]:
         yield Path(made)
 
 
+def url_of(runtime: Path) -> str:
+    return f"cluster://siblings/shop?advertise={host_address(runtime)}"
+
+
 def files(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if not path.is_dir()]
 
@@ -362,10 +343,6 @@ async def until_dumped(runtime: Path) -> None:
         return any(path.suffix == ".dump" for path in files(runtime))
 
     await eventually(has_dumped, within=20, what="a dump")
-
-
-def has_answered(answer: dict[str, Any]) -> bool:  # Any: JSON
-    return "worker" in answer
 
 
 @dataclass(frozen=True)
@@ -391,25 +368,6 @@ class Server:
         await eventually(is_answered, within=90, what=f"an answer to {path}")
         return answer
 
-    async def by_worker(self, path: str) -> dict[int, dict[str, Any]]:  # Any: JSON
-        """Return an answer of each worker that happened to be reached by 16 requests at once."""
-        answers = await asyncio.gather(*(self.ask("GET", path) for _ in range(16)))
-        return {answer["worker"]: answer for answer in answers}
-
-    async def all_workers(
-        self, path: str, *, right: Callable[[dict[str, Any]], bool], gone: int = 0
-    ) -> dict[int, dict[str, Any]]:
-        """Return an answer of each of the `WORKERS` workers, once all of them are right."""
-        seen: dict[int, dict[str, Any]] = {}
-
-        async def are_right() -> bool:
-            seen.update(await self.by_worker(path))
-            seen.pop(gone, None)
-            return len(seen) == WORKERS and all(right(answer) for answer in seen.values())
-
-        await eventually(are_right, within=90, what=f"{WORKERS} right answers to {path}")
-        return seen
-
 
 @asynccontextmanager
 async def serving(command: list[str], runtime: Path, *options: str) -> AsyncIterator[Server]:
@@ -420,7 +378,7 @@ async def serving(command: list[str], runtime: Path, *options: str) -> AsyncIter
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, *arguments, *options),
             cwd=EXAMPLES,
-            env={**os.environ, "XDG_RUNTIME_DIR": str(runtime)},
+            env={**os.environ, "XDG_RUNTIME_DIR": str(runtime), "CACHE_URL": url_of(runtime)},
             stdout=output,
             stderr=output,
             start_new_session=True,
@@ -438,44 +396,6 @@ async def serving(command: list[str], runtime: Path, *options: str) -> AsyncIter
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", list(SERVERS))
-async def test_the_workers_of_a_server_share_one_cache(name: str, runtime: Path) -> None:
-    """A write is read through each worker, survives the kill of one, and a restart."""
-    async with serving(SERVERS[name], runtime) as server:
-
-        def is_whole(answer: dict[str, Any]) -> bool:
-            return bool(answer["members"] == WORKERS and answer["whole"])
-
-        before = await server.all_workers("/health", right=is_whole)
-        for number in range(KEYS):
-            await server.ask("PUT", f"/prices/k{number}?price={number}")
-        for number in range(3):
-            read = await server.all_workers(f"/prices/k{number}", right=has_answered)
-            assert [number] * WORKERS == [answer["price"] for answer in read.values()]
-
-        victim = next(iter(before))
-        os.kill(victim, signal.SIGKILL)
-        after = await server.all_workers("/health", right=is_whole, gone=victim)
-        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
-
-        assert len(set(after) - set(before)) == 1, "the server's new worker has joined"
-        assert found == list(range(KEYS))
-        reports = await asyncio.gather(*(server.ask("GET", "/reports/sales") for _ in range(64)))
-        assert len({report["report"] for report in reports}) == 1, "one load for all workers"
-        assert len({report["worker"] for report in reports}) > 1
-        server.process.send_signal(signal.SIGTERM)
-        await asyncio.wait_for(server.process.wait(), 20)
-        assert {path.suffix for path in files(runtime)} == {".dump"}, (
-            "only what nobody was left to take"
-        )
-
-    async with serving(SERVERS[name], runtime) as server:
-        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
-
-        assert found == list(range(KEYS)), "the next workers have it"
-
-
-@pytest.mark.processes
 @pytest.mark.parametrize(
     "hook",
     ["", CHAINING_HOOK, CHAINING_HOOK + "preload_app = True", WORKING_HOOK],
@@ -489,7 +409,7 @@ async def test_a_busy_worker_of_gunicorn_dumps_before_its_kill(hook: str, runtim
     async def is_held() -> bool:
         return (runtime / "held").exists()
 
-    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+    async with serving(GUNICORN, runtime, "--workers=1", f"--config={config}") as server:
         await server.ask("PUT", "/prices/apple?price=3")
         worker = (await server.ask("GET", "/health"))["worker"]
         async with asyncio.TaskGroup() as tasks:
@@ -508,56 +428,13 @@ async def test_a_stopped_worker_of_gunicorn_dumps_although_its_request_times_out
     config = runtime / "hooks.py"
     config.write_text(OVERDUE_HOOK)
 
-    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+    async with serving(GUNICORN, runtime, "--workers=1", f"--config={config}") as server:
         await server.ask("PUT", "/prices/apple?price=3")
         async with asyncio.TaskGroup() as tasks:
             request = tasks.create_task(server.ask("GET", "/hold"))
             await until_dumped(runtime)
             request.cancel()
         server.process.send_signal(signal.SIGQUIT)
-
-
-@pytest.mark.processes
-async def test_workers_of_gunicorn_that_time_out_together_keep_the_entries(runtime: Path) -> None:
-    """A database blocks every worker. gunicorn still kills and replaces them."""
-    config = runtime / "hooks.py"
-    config.write_text(BLOCKED_HOOK)
-
-    async with serving(SERVERS["gunicorn"], runtime, f"--config={config}") as server:
-        before = await server.all_workers(
-            "/health", right=lambda answer: answer["members"] == WORKERS
-        )
-        for number in range(KEYS):
-            await server.ask("PUT", f"/prices/k{number}?price={number}")
-        requests = (server.session.post("/hold") for _ in range(WORKERS))
-        await asyncio.gather(*requests, return_exceptions=True)
-        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
-
-        assert found == list(range(KEYS))
-        killed = re.findall(r"WORKER TIMEOUT \(pid:(\d+)", server.log.read_text())
-        assert set(before) <= set(map(int, killed))
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize("ending", ["SIGTERM to all", "SIGTERM to a worker", "SIGKILL to a worker"])
-async def test_the_workers_of_hypercorn_keep_the_entries(ending: str, runtime: Path) -> None:
-    """When one worker has exited, the master sends SIGTERM to the others, which have no handler."""
-    command = ["-m", "hypercorn", "-w", f"{WORKERS}", "-b", "127.0.0.1:{port}", "fastapi_app:app"]
-
-    async with serving(command, runtime) as server:
-        workers = await server.all_workers(
-            "/health", right=lambda answer: answer["members"] == WORKERS and answer["whole"]
-        )
-        for number in range(KEYS):
-            await server.ask("PUT", f"/prices/k{number}?price={number}")
-        number = signal.Signals[ending.split(maxsplit=1)[0]]
-        os.kill(-server.process.pid if ending.endswith("all") else min(workers), number)
-        await asyncio.wait_for(server.process.wait(), 50)
-
-    async with serving(command, runtime, "-w", "1") as server:
-        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
-
-    assert found == list(range(KEYS))
 
 
 @pytest.mark.processes
@@ -576,7 +453,7 @@ async def test_a_worker_of_hypercorn_dumps_at_sigterm_whatever_its_import_opened
         os.kill(response["worker"], signal.SIGTERM)
         await asyncio.wait_for(server.process.wait(), 15)
 
-    async with cache.open("cluster://siblings/fastapi-shop") as shop:
+    async with cache.open(url_of(runtime)) as shop:
         assert 3 == await shop.namespace("prices").get("apple")
 
 
@@ -586,7 +463,7 @@ async def test_a_worker_of_gunicorn_quits_if_another_thread_gets_the_signal(runt
     config = runtime / "hooks.py"
     config.write_text(QUITTING_HOOK)
 
-    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+    async with serving(GUNICORN, runtime, "--workers=1", f"--config={config}") as server:
         await server.ask("PUT", "/prices/apple?price=3")
 
         async with time_limit(50), server.session.get("/hold") as response:
@@ -609,7 +486,7 @@ async def test_a_dirty_worker_of_gunicorn_dumps(ending: str, runtime: Path) -> N
     config = runtime / "hooks.py"
     config.write_text(DIRTY_HOOK.format(ending=ending))
 
-    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}"):
+    async with serving(GUNICORN, runtime, "--workers=1", f"--config={config}"):
         await until_dumped(runtime)
 
 
@@ -640,7 +517,7 @@ async def test_a_starting_worker_of_gunicorn_obeys_a_stop(
 ) -> None:
     """The worker would otherwise take the entries, and keep them until its kill."""
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(runtime))
-    url, config = f"cluster://siblings/{framework}-shop", runtime / "hooks.py"
+    url, config = url_of(runtime), runtime / "hooks.py"
     config.write_text(STOPPING_HOOK + hooks)
     command = ["-m", "gunicorn", "--bind", "127.0.0.1:{port}", f"{framework}_app:app"]
     async with cache.open(url) as shop:
@@ -679,7 +556,7 @@ async def test_a_reload_of_gunicorn_may_outlast_its_timeout(runtime: Path) -> No
     config = runtime / "hooks.py"
     config.write_text(SLOW_DISK_HOOK)
 
-    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+    async with serving(GUNICORN, runtime, "--workers=1", f"--config={config}") as server:
         for number in range(KEYS):
             await server.ask("PUT", f"/prices/k{number}?price={number}")
         config.write_text(SLOW_DISK_HOOK.partition("def ")[0])  # The master keeps its patches.
@@ -697,7 +574,7 @@ async def test_a_hand_over_ends_before_the_graceful_timeout_of_gunicorn(runtime:
     config = runtime / "hooks.py"
     config.write_text(STUCK_MIGRATION_HOOK)
 
-    async with serving(SERVERS["gunicorn"], runtime, "--workers=1", f"--config={config}") as server:
+    async with serving(GUNICORN, runtime, "--workers=1", f"--config={config}") as server:
         await server.ask("PUT", "/prices/apple?price=3")
         server.process.send_signal(signal.SIGTTIN)
         await until_logged(server, "joined 2")

@@ -12,9 +12,11 @@ import pytest
 from cache.cluster import DistributedMap, MapPolicy, Node, StoreConfig
 from cache.cluster.stores.stores import WAIT_MAX
 from cache.testing import RecordingStore, TestCluster, run_cluster
-from tests.integration.inside import node_of
+from tests.integration.inside import node_of, run_on_workers
 from tests.integration.structures.single_rows import SingleRows
-from tests.simulations.reloads.blocked import RECOVERY_SECONDS, run_on_workers
+
+RECOVERY_SECONDS = 12.0
+"""Seconds after the last resumption within which every member must serve."""
 
 pytestmark = pytest.mark.sim
 

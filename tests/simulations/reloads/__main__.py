@@ -16,14 +16,13 @@ from random import Random
 from typing import Final
 
 import cache.cluster.opened  # noqa: F401  (workers start faster when the library is imported before the fork)
-from tests.simulations.reloads import blocked, outages, simulated
+from tests.simulations.reloads import outages, simulated
 from tests.simulations.reloads.supervisor import LAYOUTS, SECRET_VARIABLE, Supervisor
 
 SIMULATIONS: Final[Mapping[str, Callable[[int, Path, int], list[str]]]] = {
     "simulated": simulated.run,
     "settings": partial(simulated.run, is_unusual=True),
     "quorum": outages.run,
-    "blocked": blocked.run,
 }
 
 

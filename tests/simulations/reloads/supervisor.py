@@ -37,7 +37,6 @@ SIBLINGS: Final = "cluster://siblings/shop?directory={folder}"
 FIXED_PORT: Final = "cluster://{address}/shop?dump_dir={folder}"
 
 LAYOUTS: Final = {
-    "siblings": Layout(1, SIBLINGS),
     "fixed-port": Layout(1, FIXED_PORT),
     "two-hosts": Layout(2, f"{SIBLINGS}&{HOSTS}&advertise={{address}}"),
     "three-hosts": Layout(3, f"{SIBLINGS}&{HOSTS}&advertise={{address}}"),

@@ -31,7 +31,6 @@ def test_a_lower_bound_of_the_time_keeps_no_dump_beyond_the_tombstones(
     folder = DumpFolder(
         config=ClusterConfig(tombstone_lifetime=600.0),
         locate=tuple,
-        is_only_host=False,
         boot="this boot",
         clock=clock,
         replication=Mock(clock=clock),
@@ -52,7 +51,6 @@ def test_a_dump_still_counts_during_and_after_a_lack_of_descriptors(tmp_path: Pa
     folder = DumpFolder(
         config=ClusterConfig(),
         locate=lambda: [tmp_path],
-        is_only_host=True,
         boot="this boot",
         clock=Mock(),
         replication=Mock(),

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cache.cluster.dumps.hold import CallHold
 from cache.cluster.dumps.messages import UNSETTLED, Stage, StartProgress
 from cache.cluster.dumps.patience import Patience
-from cache.cluster.ids import Address, MemberId
+from cache.cluster.ids import MemberId
 
 READER = MemberId("reader")
 HOST_TIMEOUT, DEADLINE = 5.0, 25.0
@@ -157,23 +157,3 @@ def test_a_load_that_precedes_the_latest_loss_does_not_end_the_wait_for_its_dump
     hold.begin_round()
 
     assert play(hold, "me=loaded")
-
-
-def test_a_second_loss_widens_a_hold() -> None:
-    hold = CallHold(PATIENCE)
-
-    hold.begin(DEADLINE, (), partitions=[1], siblings=[Address("a:1")])
-    hold.begin(DEADLINE, (), partitions=[2], siblings=[Address("a:2")])
-
-    assert frozenset([1, 2]) == hold.partitions
-    assert {"a:1", "a:2"} == hold.siblings
-
-
-def test_a_hold_does_not_inherit_from_one_that_has_timed_out() -> None:
-    hold = CallHold(PATIENCE)
-    hold.begin(DEADLINE, (), partitions=[1], siblings=[Address("a:1")])
-    play(hold, "me=idle", DEADLINE)
-
-    hold.begin(2 * DEADLINE, (), partitions=[2])
-
-    assert (frozenset([2]), set()) == (hold.partitions, hold.siblings)

@@ -45,12 +45,11 @@ MEMBERS: Final = {
 }
 
 
-def begin(*known: MemberId, is_only_host: bool = False) -> Start:
+def begin(*known: MemberId) -> Start:
     return Start(
         ME,
         known=known,
         partition_count=2,
-        is_only_host=is_only_host,
         absent_deadline=ABSENT,
         busy_deadline=BUSY,
         patience=PATIENCE,
@@ -144,73 +143,21 @@ def test_a_dump_is_awaited_if_its_writer_left_after_the_other_leavers_responded(
     )
 
 
-@pytest.mark.parametrize(
-    ("members", "now", "phase"),
-    [
-        ("empty", ABSENT, Phase.LOADING),
-        ("all empty", ABSENT, Phase.LOADING),
-        ("empty", BUSY, Phase.INCOMPLETE),
-        ("empty serving", 0.0, Phase.COMPLETE),
-        ("empty migrating", 0.0, Phase.COMPLETE),
-    ],
-)
-def test_a_paused_sibling_is_awaited_unless_another_member_has_the_entries(
-    members: str, now: float, phase: Phase
-) -> None:
-    start = begin(OTHER, THIRD, is_only_host=True)
-
-    start.dead = {PAUSED}
-    start.note_siblings(running=[PAUSED], live=[], absent_deadline=ABSENT)
-
-    assert phase is play(start, members, now)
-
-
-@pytest.mark.parametrize(("running", "phase"), [([PAUSED], Phase.LOADING), ([], Phase.COMPLETE)])
-def test_a_later_starter_learns_of_a_paused_sibling(running: list[Address], phase: Phase) -> None:
-    start = begin(OTHER, is_only_host=True)
-    start.receive(OTHER, replace(EMPTY, dead=(PAUSED,)), version=VERSION)
-
-    start.note_siblings(running=running, live=[], absent_deadline=ABSENT)
-
-    assert phase is play(start, "empty empty")
-
-
-def test_the_dump_of_a_sibling_that_leaves_after_its_pause_is_awaited() -> None:
-    """The pause has outlasted the first deadline for absent members."""
-    start = begin(OTHER, is_only_host=True)
-    start.dead = {PAUSED}
-    start.note_siblings(running=[PAUSED], live=[PAUSED], absent_deadline=3 * ABSENT)
-
-    assert Phase.AWAITING_HOST is play(start, "empty dumping", 2 * ABSENT)
-    assert Phase.INCOMPLETE is play(start, "empty", 3 * ABSENT)
-
-
-def test_the_merge_with_a_sibling_that_was_paused_is_awaited() -> None:
-    start = begin(OTHER, is_only_host=True)
-    start.dead = {PAUSED}
-    start.note_siblings(running=[PAUSED], live=[PAUSED], absent_deadline=ABSENT)
-    start.receive(OTHER, replace(MEMBERS["serving"], settled_version=UNSETTLED), version=VERSION)
-
-    assert Phase.LOADING is start.advance(EMPTY, 0.0, others=[OTHER], has_unfound_dump=False)
-    assert not start.is_ordinary_join
-    assert Phase.COMPLETE is play(start, "empty serving")
-
-
 @pytest.mark.parametrize("loaded", ["empty", "all"])
 def test_a_process_that_has_locked_the_dumps_is_awaited(loaded: str) -> None:
     assert Phase.AWAITING_MEMBER is play(begin(), loaded, has_unfound_dump=True)
 
 
-@pytest.mark.parametrize("is_only_host", [False, True])
-def test_a_member_that_may_serve_another_cluster_is_awaited(is_only_host: bool) -> None:
-    """Its table differs. Siblings start in turn, so they never form two clusters."""
-    start = begin(OTHER, is_only_host=is_only_host)
+def test_a_member_that_may_serve_another_cluster_is_awaited() -> None:
+    """Its table differs."""
+    start = begin(OTHER)
     play(start, "note empty")
 
     start.receive(OTHER, MEMBERS["serving"], version=VERSION + 1)
     phase = start.advance(EMPTY, 0.0, others=[OTHER], has_unfound_dump=False)
 
-    assert is_only_host == start.is_ordinary_join == (phase is Phase.COMPLETE)
+    assert not start.is_ordinary_join
+    assert phase is not Phase.COMPLETE
 
 
 @pytest.mark.parametrize("leaver", ["migrating", "dumping"])
