@@ -102,15 +102,15 @@ class Stream(ABC, Generic[T]):
     async def _next_within(self, seconds: float) -> T | None:
         """Return the next message, or None after `seconds`. A blocking caller cannot cancel a wait."""
         signals = self._signals
-        deadline = signals.monotonic() + seconds
+        deadline, is_last = signals.monotonic() + seconds, False
         while self._state == "open":
             while self._queue:
                 if (item := self._take(*self._queue.popleft())) is not None:
                     return item
-            marks = signals.marks(*self._places)
-            has_fetched, now = await self._look(marks), signals.monotonic()
-            if not has_fetched and now >= deadline:
+            if is_last:
                 return None
+            marks, is_last = signals.marks(*self._places), signals.monotonic() >= deadline
+            has_fetched, now = await self._look(marks), signals.monotonic()
             await signals.wait(marks, 0.0 if has_fetched else min(self._look_at, deadline) - now)
         if self._state == "new":
             raise ClosedError(f"{self!r}: enter it first, with `with` or `async with`")

@@ -65,8 +65,9 @@ class ChangeLog:
         self._bytes += weight
         while len(self._changes) > (CHANGES_MAX if self._bytes <= BYTES_MAX else 1):
             self._bytes -= self._changes.popleft()[3]
-        while self._waiters:
-            self._waiters.pop()()
+        for wake in self._waiters.copy():  # A reader leaves without the lock.
+            self._waiters.discard(wake)
+            wake()
 
     def read(self, after: bytes) -> list[Message]:
         """Return the next changes after a place."""

@@ -1,10 +1,12 @@
 """The promises of `Cache.events`."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cache import ClosedError, ConfigError, EventsMissed, MapPolicy, SyncCache
+from cache import ClosedError, ConfigError, EntryEvent, EventsMissed, MapPolicy, SyncCache
 from tests.contract.features.conftest import take
 
 
@@ -100,3 +102,17 @@ async def test_closing_the_cache_ends_a_wait(whole):
 async def test_bad_options_are_refused_by_name(shop, options):
     with pytest.raises(ConfigError, match=next(iter(options))):
         await shop.events(**options).__aenter__()
+
+
+def test_a_limited_wait_ends_while_other_keys_keep_changing(url):
+    def write():
+        while not done.is_set():
+            shop.incr("other")
+
+    done = threading.Event()
+    with SyncCache(url) as shop, shop.events(key="k") as events, ThreadPoolExecutor(1) as thread:
+        thread.submit(write)
+        try:
+            assert not isinstance(events.get(wait=0.2), EntryEvent)
+        finally:
+            done.set()
