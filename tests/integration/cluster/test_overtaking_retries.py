@@ -67,7 +67,7 @@ def test_the_first_attempt_of_a_clear_spares_writes_that_follow_its_retry(
         await users.set_many({first: "old", second: "old"})
         cluster.link(0, 1, latency=0.1)
         rows.before = 1.075  # The retry arrives while the backup confirms the second delete.
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         while rows.rows:
             await cluster.sleep(0.01)
         rows.before = 0.1

@@ -465,7 +465,7 @@ async def test_a_pipeline_keeps_its_order_when_its_first_owner_returns(
 
 def clear_of(cluster: TestCluster) -> ClearEntries:
     """Return a request that is its caller's oldest operation in progress."""
-    return ClearEntries("users", [partition_of(cluster)], 7, finished_below=7)
+    return ClearEntries("users", [partition_of(cluster)], 7, finished_below=7, deletes_rows=True)
 
 
 def invalidate_of(cluster: TestCluster) -> InvalidateTags:
@@ -700,7 +700,7 @@ def test_a_clear_through_a_store_removes_a_sum_that_was_made_while_it_waited(slo
         rows.before = 0.1
         writing = asyncio.ensure_future(users.set(slow, 7))
         await cluster.sleep(0.01)
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         await cluster.sleep(0.01)
 
         total, *_ = await asyncio.gather(users.incr(counter), writing, clearing)
@@ -737,7 +737,7 @@ def test_an_interrupted_clear_through_a_store_removes_each_key_once(fault: str, 
         owner, backup = replicas_of_first(cluster)
         users = cluster.member(backup).map("users")
         await users.set_many(dict.fromkeys(order, 5))
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         await cluster.sleep(0.15)
         adding = asyncio.gather(*(users.incr(key) for key in order))
         if fault in ("death", "leave"):
@@ -773,7 +773,7 @@ def test_a_clear_continues_on_two_later_owners_in_any_write_mode(modes: tuple[st
         await users.set_many(dict.fromkeys(keys, 5))
         cluster.link(1, 2, bandwidth=300_000)
         rows.before = 0.05
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         for owner, deleted in enumerate(rewritten):
             while await last.holds("users", deleted):
                 await cluster.sleep(0.001)
@@ -854,7 +854,7 @@ def test_a_clear_through_a_store_removes_more_keys_than_its_limit_of_locks() -> 
         rows.before = 0.01
         writing = asyncio.ensure_future(cluster.member(0).map("other").set("busy", 1))
         await cluster.sleep(0.1)
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         await cluster.sleep(0.005)
 
         await users.set("new", 1)
@@ -878,7 +878,7 @@ def test_a_clear_counts_the_rows_that_it_deletes_although_their_keys_have_left_m
         await users.set_many(dict.fromkeys("abc", 5))
         await users.set("d", 5, ttl=0.25)
         await users.set("e", 5, tags=["t"])
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         await cluster.sleep(0.01)
 
         assert 1 == await cluster.member(0).run(lambda one: one.map("users").invalidate_tags("t"))
@@ -900,7 +900,7 @@ def test_a_clear_removes_a_key_that_leaves_memory_while_it_waits_for_another(eve
         calls: list[asyncio.Future[object]] = [asyncio.ensure_future(users.set("a", 9))]
         await cluster.sleep(0.1)
         rows.before = 0.0
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         await cluster.sleep(0.01)
         with patch.object(rows, "_begin", side_effect=TimeoutError):
             if event == "incr":
@@ -932,7 +932,7 @@ def test_a_clear_whose_step_is_rolled_back_spares_the_keys_of_earlier_steps() ->
         await users.set_many(dict.fromkeys(keys, 5))
         cluster.link(1, 2, bandwidth=300_000)
         rows.before = 0.05
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         while await last.holds("users", keys[1]):
             await cluster.sleep(0.001)
         await cluster.kill(0)
@@ -972,7 +972,7 @@ def test_an_inherited_clear_returns_only_when_the_backup_has_its_last_step(mode:
         await users.set_many(dict.fromkeys(keys, 5))
         cluster.link(1, 2, bandwidth=2_000_000)
         rows.before = 0.05
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         while await backup.holds("users", keys[0]):
             await cluster.sleep(0.001)
 
@@ -1005,9 +1005,9 @@ def test_a_clear_that_outlasts_its_timeout_says_how_to_go_on() -> None:
         with pytest.raises(
             IndeterminateError, match=r"Call it again .* slow store .* operation_timeout"
         ):
-            await users.clear()
+            await users.clear(delete_rows=True)
 
-        await users.clear()
+        await users.clear(delete_rows=True)
         assert {} == rows.rows
 
     stores = {"users": StoreConfig(store=rows)}
@@ -1022,8 +1022,8 @@ def test_a_clear_whose_caller_has_given_up_spares_the_callers_later_writes() -> 
         users = (await cluster.client()).map("users")
         await users.set_many(dict.fromkeys(keys, 5), ttl=4.0)
         with pytest.raises(IndeterminateError):
-            await users.clear()
-        await users.clear()
+            await users.clear(delete_rows=True)
+        await users.clear(delete_rows=True)
 
         await users.set(keys[-1], 7)
         await cluster.sleep(5.0)
@@ -1081,7 +1081,7 @@ def test_a_clear_whose_owner_dies_removes_a_sum_although_a_key_was_created_while
         rows.rows["a"] = 1
         writing = asyncio.ensure_future(users.set("b", 7))
         await cluster.sleep(0.01)
-        clearing = asyncio.ensure_future(users.clear())
+        clearing = asyncio.ensure_future(users.clear(delete_rows=True))
         await cluster.sleep(0.01)
         total, *_ = await asyncio.gather(users.incr("d"), users.get("a"), writing)
         await cluster.sleep(0.15)
@@ -1118,7 +1118,9 @@ def test_a_removal_without_an_answer_is_not_called_rejected(name: str) -> None:
 
         async def remove(node: Node) -> int:
             users = node.map("users")
-            return await (users.clear() if name == "clear" else users.invalidate_tags("t"))
+            return await (
+                users.clear(delete_rows=True) if name == "clear" else users.invalidate_tags("t")
+            )
 
         forbid_tunnels(cluster)
         cluster.cut(1, 0)
@@ -1227,7 +1229,7 @@ async def test_a_removal_of_long_keys_fits_into_small_frames(cluster: TestCluste
     users = cluster.member(0).map("users")
     await users.set_many({f"{number:01000}": 1 for number in range(300)})
 
-    assert 300 == await users.clear()
+    assert 300 == await users.clear(delete_rows=True)
     assert {} == await cluster.key_copies("users")
 
 
@@ -1240,7 +1242,7 @@ def test_a_removal_without_any_count_is_not_called_rejected() -> None:
         cluster.cut(0, client.index)
 
         with pytest.raises(IndeterminateError, match="were removed, or may have been"):
-            await client.map("users").clear()
+            await client.map("users").clear(delete_rows=True)
 
         assert [] == await cluster.copies("users", "key")
 
@@ -1564,7 +1566,9 @@ async def test_a_removal_shares_no_operation_id_with_later_writes(
     users = cluster.member(0).map("users")
     await users.set_many(dict.fromkeys(range(100), 1))
 
-    assert 100 == await cluster.member(0).run(lambda node: node.map("users").clear())
+    assert 100 == await cluster.member(0).run(
+        lambda node: node.map("users").clear(delete_rows=True)
+    )
 
     replicas = [one for node in nodes for one in node._services.replication.replicas.values()]
     used = {record.id for replica in replicas for record in replica.operations.all()}

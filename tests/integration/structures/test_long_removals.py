@@ -32,7 +32,9 @@ def test_a_removal_in_many_requests_counts_each_key_once(
             cluster.link(caller.index, index, latency=0.1)
         began_at = cluster.now()
         removing = asyncio.ensure_future(
-            caller.run(lambda _: users.invalidate_tags("all") if by_tag else users.clear())
+            caller.run(
+                lambda _: users.invalidate_tags("all") if by_tag else users.clear(delete_rows=True)
+            )
         )
         await cluster.sleep(1.0)
         if fault != "none":
@@ -54,11 +56,11 @@ def test_a_clear_through_a_slow_store_runs_as_long_as_owners_recognise_a_retry()
         rows.before, began_at = 1.1, cluster.now()
 
         with pytest.raises(IndeterminateError, match=r"gave up after 60 s.* Call it again"):
-            await users.clear()
+            await users.clear(delete_rows=True)
 
         assert pytest.approx(OPERATION_TIMEOUT_MAX, abs=0.1) == cluster.now() - began_at
         assert rows.rows
-        await users.clear()
+        await users.clear(delete_rows=True)
         assert {} == rows.rows
 
     run_cluster(scenario, size=1, partition_count=64, stores={"users": StoreConfig(store=rows)})

@@ -455,7 +455,7 @@ def test_an_acknowledged_retry_is_never_held(write: Mode, call: str, seconds: fl
         users = await _store_then_pause(cluster, caller, backup)
 
         with patch.object(sending, "CONFIRM_TIMEOUT", seconds):
-            await (users.clear() if call == "clear" else users.set_many({"ada": 2}))
+            await (users.clear(delete_rows=True) if call == "clear" else users.set_many({"ada": 2}))
         await cluster.sleep(1.0)
 
         assert ({} if call == "clear" else {"ada": 2}) == rows.rows

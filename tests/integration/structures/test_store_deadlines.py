@@ -56,7 +56,7 @@ CALLS: dict[str, tuple[Call, list[Any]]] = {
     "pipeline": (pipeline, [30] + [0] * 29),
     "set_many": (lambda users: users.set_many(dict.fromkeys(KEYS, 1)), [1] * 30),
     "delete_many": (lambda users: users.delete_many(KEYS), [None] * 30),
-    "clear": (lambda users: users.clear(), [None] * 30),
+    "clear": (lambda users: users.clear(delete_rows=True), [None] * 30),
 }
 """Calls that need 30 writes of the store, and the rows after them."""
 

@@ -252,7 +252,7 @@ def test_a_write_behind_owner_finishes_an_inherited_write(then: str, ttl: float 
         elif then == "incr":
             assert 2 == await users.incr("n")
         elif then == "clear":
-            await users.clear()
+            await users.clear(delete_rows=True)
         await cluster.sleep(5)
 
         is_cleared = then == "clear" and ttl is None  # `clear` misses an expired key.

@@ -175,7 +175,7 @@ def test_clear_deletes_only_the_rows_in_memory(write: str | None, read: bool) ->
         await users.set_many({"cached": 7, "changed": 7})
         await cluster.sleep(3)
         store.rows.update(rows.items())
-        await users.clear()
+        await users.clear(delete_rows=True)
         await cluster.sleep(3)
         assert (0, {"stored": 7} if write else rows) == (await users.size(), store.rows)
 

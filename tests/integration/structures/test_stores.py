@@ -193,7 +193,7 @@ async def test_an_acknowledged_write_is_in_the_store(cluster: TestCluster) -> No
     await users.set_many({f"key{n}": n for n in range(50)})
     assert 3 >= len(rows.writes) - before
     assert {"bob": 2, "count": 3, **{f"key{n}": n for n in range(50)}} == rows.rows
-    await users.clear()
+    await users.clear(delete_rows=True)
     assert {} == rows.rows
 
 
@@ -330,9 +330,10 @@ def test_the_answer_of_a_write_is_that_of_its_first_attempt(
     async def scenario(cluster: TestCluster) -> None:
         await cluster.member(0).map("users").set("old", 1)
         key = arguments[0] if arguments else "old"
+        options = {"delete_rows": True} if method == "clear" else {}
 
         assert answer == await _owner_dies_with(
-            cluster, key, lambda users: getattr(users, method)(*arguments)
+            cluster, key, lambda users: getattr(users, method)(*arguments, **options)
         )
         users = cluster.members[0].map("users")
         assert left == await users.get_many(["old", "new"]) == _rows(cluster).rows
@@ -616,7 +617,7 @@ async def test_clearing_a_namespace_spares_the_other_rows(cluster: TestCluster) 
     rows, users = _fresh(cluster), node_of(cluster, 0).map("users")
     await cluster.member(0).map("users").set_many({"a:ada": 1, "b:ada": 2})
 
-    assert 1 == await run_on(cluster, 0, users.namespace("a").clear)
+    assert 1 == await run_on(cluster, 0, partial(users.namespace("a").clear, delete_rows=True))
 
     assert {"b:ada": 2} == rows.rows
 
@@ -629,7 +630,9 @@ async def test_two_that_clear_a_map_count_each_key_once(cluster: TestCluster) ->
     users = [cluster.member(index).map("users") for index in range(3)]
     await users[0].set_many({f"key{n}": n for n in range(40)})
 
-    counts = await asyncio.gather(users[0].clear(), users[1].clear(), users[2].delete("key7"))
+    counts = await asyncio.gather(
+        users[0].clear(delete_rows=True), users[1].clear(delete_rows=True), users[2].delete("key7")
+    )
 
     assert 40 == sum(counts)
     assert {} == rows.rows
@@ -657,7 +660,7 @@ def test_what_is_cleared_and_what_is_left_is_what_was_added(seed: int) -> None:
             removed = 0
             for _ in range(20):
                 await cluster.sleep(rng.random() * 0.1)
-                removed += await clearer.map("users").clear()
+                removed += await clearer.map("users").clear(delete_rows=True)
             return removed
 
         async def die() -> int:
@@ -698,7 +701,7 @@ def test_a_clear_that_the_store_refuses_in_part_is_not_called_rejected() -> None
         rows.kept = max((f"key{n}" for n in range(20)), key=users.partition_of)
 
         with pytest.raises(IndeterminateError, match="were removed, or may have been"):
-            await run_on(cluster, 0, users.clear)
+            await run_on(cluster, 0, partial(users.clear, delete_rows=True))
 
         assert rows.kept in rows.rows
         assert len(rows.rows) < 20
@@ -741,7 +744,7 @@ async def test_clear_reaches_the_store_and_an_invalidation_does_not(cluster: Tes
     await _flushed(cluster)
     assert 1 == rows.rows["ada"] == await cluster.member(1).map("users").get("ada")
 
-    assert 1 == await cluster.member(0).map("users").clear()
+    assert 1 == await cluster.member(0).map("users").clear(delete_rows=True)
     await _flushed(cluster)
     assert {} == rows.rows
 
@@ -1225,7 +1228,7 @@ def test_a_removal_during_a_load_does_not_restart_a_stored_counter(
         counting = asyncio.ensure_future(users.incr("visits"))
         await cluster.sleep(0.1)
         await (
-            users.clear()
+            users.clear(delete_rows=True)
             if tag is None
             else cluster.member(0).run(lambda node: node.map("users").invalidate_tags(tag))
         )
@@ -1257,7 +1260,7 @@ def test_a_store_without_batch_methods_that_fails_halfway_agrees_with_memory() -
             await users.set_many(dict.fromkeys("abcd", 1))
         assert {"a": 1, "b": 1} == rows == await users.get_many(list("abcd"))
         with pytest.raises(IndeterminateError, match="down"):
-            await users.clear()
+            await users.clear(delete_rows=True)
         assert {"b": 1} == rows == await users.get_many(list("abcd"))
 
     stores = {"users": StoreConfig(store=Table(), read=False)}

@@ -204,7 +204,8 @@ class Scene:
                 return None
             operation = OPERATIONS[name]
             method = operation.consistent if self._setting.is_consistent else operation.method
-            return await getattr(entries, method)(*operation.arguments(key, value))
+            options = {"delete_rows": True} if method == "clear" else {}
+            return await getattr(entries, method)(*operation.arguments(key, value), **options)
 
         noted = Operation(name, "", value, self._cluster.now())
         noted.outcome, noted.result = await outcome_of(call())
