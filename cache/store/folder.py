@@ -233,7 +233,8 @@ def is_in_use(home: Path) -> bool:
 def end(home: Path) -> bool:
     """End the life of a store, and return whether it had one. Its processes move to the next."""
     had_life = (home / "header").exists()
-    _remove(home, *home.glob("life-*"))
+    if home.is_dir():
+        _remove(home, *home.glob("life-*"))
     return had_life
 
 
