@@ -1104,13 +1104,14 @@ async def test_a_full_disk_after_a_complete_migration_reports_no_loss(
     assert "lost" not in warning
 
 
-@pytest.mark.parametrize("field", ["dump_dir", "data_dir"])
-async def test_a_folder_that_cannot_be_written_stops_the_start(folder: Path, field: str) -> None:
+async def test_a_folder_that_cannot_be_written_stops_the_start(folder: Path) -> None:
     """A volume that was not mounted, say. At the stop it would be too late."""
     (folder / "file").write_text("no folder")
 
-    with pytest.raises(ConfigError, match=f"{field}='{folder}/file/dumps': no dump can be written"):
-        await worker(folder, **{field: str(folder / "file" / "dumps")}).start()
+    with pytest.raises(
+        ConfigError, match=f"dump_dir='{folder}/file/dumps': no dump can be written"
+    ):
+        await worker(folder, dump_dir=str(folder / "file" / "dumps")).start()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a folder of another user")

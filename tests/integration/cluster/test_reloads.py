@@ -1150,6 +1150,7 @@ def test_a_first_worker_below_the_member_quorum_keeps_its_dump_until_it_has_back
     entries = dict.fromkeys(range(30), "kept")
 
     async def scenario(cluster: TestCluster) -> None:
+        before = list(cluster.members)
         await cluster.member(0).map("shop").set_many(entries)
         await asyncio.gather(cluster.remove_member(0), cluster.remove_member(1))
         first = await cluster.add_member()
@@ -1160,7 +1161,8 @@ def test_a_first_worker_below_the_member_quorum_keeps_its_dump_until_it_has_back
         folder = node_of(cluster, first.index)._services.dumps.folder.path
         assert folder is not None
         await cluster.kill(first.index)
-        workers = await asyncio.gather(*(cluster.add_member() for _ in range(2)))
+        peers = tuple(one.address for one in (*before, *cluster.members))
+        workers = await asyncio.gather(*(cluster.restart(one, peers=peers) for one in (0, 1)))
 
         await cluster.wait_for_convergence()
         assert entries == await workers[0].map("shop").get_many(list(entries))
