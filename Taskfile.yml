@@ -45,7 +45,7 @@ tasks:
     internal: true
     env: {CACHEGRID_PURE: "1"}
     # One worker more than cores, because the tests wait for sockets and processes a quarter of the time.
-    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others --share={{.TEST_SHARE | default 5}} --slice={{.SLICE}} -n {{add .JOBS 1}} --dist worksteal --durations 10"]
+    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others --share={{.TEST_SHARE | default 10}} --slice={{.SLICE}} -n {{add .JOBS 1}} --dist worksteal --durations 10"]
 
   checks-and-campaigns:
     internal: true
