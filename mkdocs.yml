@@ -82,8 +82,9 @@ nav:
       - From other job runners: from_job_runners.md
   - Run in production:
       - Deploys: deploys.md
-      - Process exits: exits.md
-      - Dumps in detail: dumps.md
+      - Process exits on several hosts: exits.md
+      - Dumps on several hosts: dumps.md
+      - Features on several hosts: features_on_hosts.md
       - Dashboard: dashboard.md
       - Metrics and traces: metrics.md
       - security.md
@@ -103,6 +104,7 @@ nav:
       - Overview and decisions: internals/index.md
       - ARCHITECTURE.md
       - CONTRIBUTING.md
+      - internals/store.md
       - internals/storage.md
       - internals/campaigns.md
       - internals/mutations.md

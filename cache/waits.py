@@ -33,13 +33,15 @@ CURRENT: Final[ContextVar[Waits | None]] = ContextVar("cache.load", default=None
 class Waits:
     """The loads that one load waits for. It holds no result, because contexts may outlive the load."""
 
-    __slots__ = ("_awaited", "_marks", "_starter", "_token", "is_abandoned", "key")
+    __slots__ = ("_awaited", "_marks", "_starter", "_token", "is_abandoned", "key", "path")
 
-    def __init__(self, key: Key) -> None:
+    def __init__(self, key: Key, label: object = None) -> None:
         self.key = key
         starter = CURRENT.get()
         self.is_abandoned: bool = starter is not None and starter.is_abandoned
         """Whether the caller that began this load, or one around it, has left. Its session may be closed."""
+        self.path: tuple[object, ...] = (*(starter.path if starter else ()), label)
+        """The labels of the loads inside which this one began, and its own."""
         self._token = object()  # A reference to the load itself would keep all its starters alive.
         self._starter: object = None if starter is None else starter._token
         self._awaited: dict[object, Waits] = {}
@@ -74,7 +76,7 @@ class Waits:
             block.callback(waiter._awaited.pop, block)
             if waiter in reachable([self]):
                 block.close()
-                raise self._cycle()
+                raise self.cycle()
         return block
 
     def marks(self) -> bytes:
@@ -87,14 +89,15 @@ class Waits:
         own = blake2b(token, digest_size=MARK_BYTES).digest()
         others = [marks[start : start + MARK_BYTES] for start in range(0, len(marks), MARK_BYTES)]
         if own in others:
-            raise self._cycle()
+            raise self.cycle()
         self._marks = [own, *others]
 
     def got_lease(self) -> None:
         """Record that this load no longer waits for another process."""
         self._marks = []
 
-    def _cycle(self) -> CacheError:
+    def cycle(self) -> CacheError:
+        """Return the error for a load that needs itself."""
         return CacheError(
             f"get_or_set of {self.key!r} inside its own factory would wait for itself; "
             "a load must not need its own key, not even through other loads"

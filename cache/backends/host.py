@@ -22,7 +22,7 @@ from cache.keys import Ttl, plain_text
 from cache.serializers import Serializer
 from cache.store.files import Files
 from cache.store.folder import Place
-from cache.store.policies import HIDDEN, PATTERN_MAX
+from cache.store.policies import HIDDEN, LIFETIME_DEFAULT, PATTERN_MAX
 from cache.store.settings import AT, ReadSettings, Statement
 from cache.store.store import Store
 
@@ -53,12 +53,13 @@ class Host:
         self.app: str = siblings.app
         kept = config.dump_dir or config.data_dir
         place = Place.of(self.app, siblings.directory, kept, config.dump_lifetime)
-        place = replace(place, is_visit=is_visit)
+        is_stated = config.dump_lifetime != LIFETIME_DEFAULT
+        place = replace(place, is_visit=is_visit, states_lifetime=is_stated)
         statement = Statement(
             time.time(),
             config.limits.memory_bytes_max,
             {pattern: policy.stated() for pattern, policy in config.maps.items()},
-            {name: bool(getattr(one, "write", None)) for name, one in config.stores.items()},
+            {name: bool(one) for name, one in config.stores.items() if not one or one.write},
         )
         store = Store.at(place, partial(_upgrade, config))
         store.recent_bytes_max = config.limits.recent_bytes_max

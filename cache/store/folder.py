@@ -11,7 +11,6 @@ A *life* of the store ends when its header is unlinked. The next one begins empt
 
 from __future__ import annotations
 
-import math
 import os
 import shutil
 import time
@@ -40,7 +39,7 @@ from cache.store.header import (
 )
 from cache.store.private import make_private_folder, network_namespace, private_runtime_folder
 from cache.store.seats import Seats
-from cache.store.shards import BusyError, create_shards
+from cache.store.shards import BusyError, create_shards, has_queued_writes
 
 with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory.
     import fcntl
@@ -66,6 +65,8 @@ class Place:
     """Seconds for which the store stays unopened. With None it ends with its last process."""
     is_visit: bool = False
     """Whether this process only looks in. It then begins no store, and leaves its lifetime alone."""
+    states_lifetime: bool = True
+    """Whether `lifetime` replaces that of running processes. The default does not."""
 
     @classmethod
     def of(
@@ -230,6 +231,15 @@ def is_in_use(home: Path) -> bool:
         life.close()
 
 
+def require_flushed(home: Path, option: str) -> None:
+    """Raise `ConfigError` if ending a store would lose writes. This process must not have it open."""
+    if any(map(has_queued_writes, home.glob("life-*"))):
+        raise ConfigError(
+            f"the store in {home} has writes that their database lacks; run the application without"
+            f" {option} until it has taken them"
+        )
+
+
 def end(home: Path) -> bool:
     """End the life of a store, and return whether it had one. Its processes move to the next."""
     had_life = (home / "header").exists()
@@ -289,6 +299,7 @@ def _link(place: Place, kept: Path) -> bool:
             f"running processes keep this cache in {earlier}, not in {kept}; give all of them the same"
             " data_dir and dump_dir, or stop them first"
         )
+    require_flushed(earlier, "data_dir and dump_dir")
     if has_served := end(earlier):  # It may have deleted what the kept files still have.
         logger.warning("store.dropped folder=%s: the cache has run in %s since", kept, earlier)
         end(kept)
@@ -300,17 +311,17 @@ def _link(place: Place, kept: Path) -> bool:
 def _join_stopped(
     home: Path, place: Place, prepare: Prepare, in_use: Container[Path], *, has_served: bool = False
 ) -> Life:
-    if (life := _join_running(home) or _resume(home, prepare)) is not None:
+    if (life := _join_running(home) or _resume(home, place, prepare)) is not None:
         return life
     if place.is_visit:
         raise UnavailableError(f"the store in {home} has ended; start the application first")
     has_served = any(home.glob("life-*/served")) or has_served
     end(home)
     _remove_unused(place.meeting, in_use)
-    return _begin(home, prepare, is_first=not has_served)
+    return _begin(home, place, prepare, is_first=not has_served)
 
 
-def _resume(home: Path, prepare: Prepare) -> Life | None:
+def _resume(home: Path, place: Place, prepare: Prepare) -> Life | None:
     try:
         life = Life(home)
     except FileNotFoundError:
@@ -329,6 +340,8 @@ def _resume(home: Path, prepare: Prepare) -> Life | None:
             life.begin_boot()
         if life.header.numbers[SEALED]:
             life.set_sealed(is_sealed=False)
+        if not place.is_visit:
+            life.header.times[LIFETIME] = place.lifetime or 0.0
         life.seats.sit()
         prepare(life, False)
         life.seats.enter()
@@ -338,7 +351,7 @@ def _resume(home: Path, prepare: Prepare) -> Life | None:
     return life
 
 
-def _begin(home: Path, prepare: Prepare, *, is_first: bool) -> Life:
+def _begin(home: Path, place: Place, prepare: Prepare, *, is_first: bool) -> Life:
     number = int.from_bytes(os.urandom(6))
     folder, draft = home / f"life-{number:x}", home / "header-new"
     folder.mkdir(0o700)
@@ -353,7 +366,7 @@ def _begin(home: Path, prepare: Prepare, *, is_first: bool) -> Life:
     try:
         life.begin_boot()
         times = life.header.times
-        times[BORN_AT], times[LIFETIME] = times[USED_AT], math.inf
+        times[BORN_AT], times[LIFETIME] = times[USED_AT], place.lifetime or 0.0
         create_shards(folder)
         life.seats.enter()
         life.seats.sit()

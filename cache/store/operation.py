@@ -37,7 +37,7 @@ class Operation(Struct, Generic[R], frozen=True, gc=False):
     removes: ClassVar[bool] = False
     """Whether an empty shard fulfils its purpose. Such an operation succeeds on a full disk, too."""
     is_edit: ClassVar[bool] = False
-    """Whether a database behind the map would have to learn of it."""
+    """Whether it changes a key without the knowledge of a database behind the map."""
 
     def apply(self, rows: Rows, now: float) -> R:
         """Run in a transaction. After an exception, nothing has changed."""

@@ -17,6 +17,9 @@ OLDEST: Final = "oldest"
 LRU: Final = "lru"
 EVICTIONS: Final = (OLDEST, LRU)
 MAX_IDLE_MIN: Final = 1.0
+LIFETIME_DEFAULT: Final = 86_400.0
+"""Seconds for which a cache that nobody has open keeps its entries."""
+
 PATTERN_MAX: Final = 128
 RESOLVED_MAX: Final = 4096
 """Maps whose resolved rules are cached. The rules of further maps are resolved on each use."""

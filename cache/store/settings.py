@@ -34,7 +34,7 @@ class Statement(Struct, frozen=True):
         str, dict[str, Any]
     ] = {}  # Any: the fields of a `MapPolicy` that are not inherited
     backed: dict[str, bool] = {}
-    """For each map that is named in `stores`: whether it writes to a database. This outlasts the process."""
+    """The maps that write to a database, and with False those that do not. This outlasts the process."""
 
     @property
     def is_stating(self) -> bool:

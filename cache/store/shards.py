@@ -104,6 +104,15 @@ def create_shards(life: Path) -> None:
         shutil.copytree(life / "0.1", life / f"{shard}.1")
 
 
+def has_queued_writes(life: Path) -> bool:
+    """Return whether a file has a write for a database. No other record is ever due."""
+    for folder in life.glob("*.[0-9]*"):
+        with suppress(DamagedError, apsw.Error), closing(ShardFile(folder)) as file:
+            if file.connection.execute("select 1 from records where due is not null limit 1").get:
+                return True
+    return False
+
+
 def current_generation(life: Path, shard: int, header: Header, *, is_patient: bool) -> int:
     """Return the generation to use, and make it if the last one is retired.
 

@@ -306,7 +306,7 @@ class Store:
                 ) from error
             kind = UnavailableError if error.errno in (errno.EMFILE, errno.ENFILE) else ConfigError
             raise kind(f"the cache's folder cannot be used: {error}") from error
-        if not place.is_visit:
+        if place.states_lifetime and not place.is_visit:
             life.header.times[LIFETIME] = place.lifetime or 0.0
         atexit.unregister(self._close_at_exit)
         atexit.register(self._close_at_exit)
@@ -425,6 +425,7 @@ def _nested() -> RejectedError:
 
 def _without_store(name: str) -> ConfigError:
     return ConfigError(
-        f"map {name!r} writes to a database, but this cache was opened without its store; pass the same"
+        f"map {name!r} writes to a database, but this cache was opened without its store, or with"
+        " write=None; pass the same"
         f" stores=, or stores={{{name!r}: None}} if the map has no database any more"
     )

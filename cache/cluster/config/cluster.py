@@ -32,7 +32,7 @@ from cache.cluster.ids import (
 from cache.errors import require
 from cache.features.stores.config import StoreConfig
 from cache.options import require_numbers
-from cache.store.policies import MapPolicy, check_maps
+from cache.store.policies import LIFETIME_DEFAULT, MapPolicy, check_maps
 
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 REPLICA_COUNT_MAX: Final = 16
@@ -238,10 +238,9 @@ class ClusterConfig:
     groups. Map entries are written here only when the last members leave; see `dump_lifetime`.
     """
 
-    dump_lifetime: float | None = 86_400.0
-    """Seconds for which the entries of a stopped cluster are kept for its next start. The last members to
-    leave write their entries to files, the *dumps*, and the next members load them. The cache therefore
-    survives a reload, restart or deploy. With None, no entry is written to disk. See docs/deploys.md.
+    dump_lifetime: float | None = LIFETIME_DEFAULT
+    """Seconds for which a cache that no process has open keeps its entries for its next start. With None, no
+    entry is written to disk. See docs/deploys.md.
     """
 
     dump_dir: str | None = None

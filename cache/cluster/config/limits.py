@@ -57,10 +57,10 @@ class LimitsConfig:
     """Members known, and connected at once. Updates and connections of further members are dropped."""
 
     memory_bytes_max: int | None = None
-    """Memory for entries on this member, including backups and 240 bytes of overhead per entry. Above
-    it, approximately the oldest entries are evicted from every replica, but never the latest write of an
-    owner. Operation results that are kept for retries may take the free part and another quarter.
-    By default nothing is evicted.
+    """Memory for entries, including their overhead. Above it, entries are evicted.
+
+    On one host, all processes share it, and the default is a quarter of the machine's or container's memory.
+    In a cluster, it is for each member, includes backups, and has no default.
     """
 
     recent_bytes_max: int = 16 * MIB

@@ -14,7 +14,7 @@ import re
 import socket
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -47,17 +47,13 @@ from cache.cluster.ids import Address, format_address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.descriptors import is_descriptor_limit
-from cache.errors import ConfigError, UnavailableError
-from cache.features.stores.operations import CountPending
+from cache.errors import ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import check_owners
 from cache.forks import watch
 from cache.logs import GuardedLogger
 from cache.store import folder as stores
-from cache.store.files import Files
-from cache.store.operation import parts
 from cache.store.private import network_namespace, runtime_folder
-from cache.store.settings import AT, ReadSettings
 from cache.store.store import open_homes
 
 logger = GuardedLogger(__name__)
@@ -600,28 +596,10 @@ def _reject_store_in_use(store: stores.Place) -> None:
 def _end_store(store: stores.Place) -> None:
     """Drop the host's store, which would bring back old values once `peers` is removed."""
     _reject_store_in_use(store)
-    if names := _maps_with_queues(store):
-        raise ConfigError(
-            f"peers: the store of this host has writes of {', '.join(names)} that their database lacks;"
-            " run the application without peers= until it has taken them"
-        )
     for home in _homes_of(store):
+        stores.require_flushed(home, "peers")
         if stores.end(home):
             logger.warning("store.dropped folder=%s: this name now runs with peers", home)
-
-
-def _maps_with_queues(store: stores.Place) -> list[str]:
-    if not any((home / "header").exists() for home in _homes_of(store)):
-        return []
-    try:
-        life = stores.join(replace(store, is_visit=True), lambda *_: None, ())
-    except UnavailableError:  # Its lifetime is over.
-        return []
-    with closing(life), closing(Files(life, SystemClock.monotonic, life.origin)) as files:
-        _, backed = files.run(ReadSettings(AT))
-        return [
-            name for name in backed if any(files.run(CountPending(at))[0] for at in parts(name))
-        ]
 
 
 def _cluster_digest(config: ClusterConfig) -> str:

@@ -50,9 +50,10 @@ Make = Callable[[bool], Awaitable[Made]]
 class Flight:
     """A load that this process runs."""
 
-    def __init__(self, key: object) -> None:
+    def __init__(self, key: object, place: tuple[Backend, At]) -> None:
         self.attempt = int.from_bytes(os.urandom(8)) >> 1 | 1
-        self.waits = Waits(key)  # type: ignore[arg-type]  # Only errors show it.
+        self.place = place
+        self.waits = Waits(key, self.attempt)  # type: ignore[arg-type]  # Only errors show it.
         self.task: asyncio.Task[None] | None = None
         self.waiters: FutureWaiters[None]
         self.waiter_count = 0
@@ -93,7 +94,7 @@ class Loader:
         with ExitStack() as loads:
             granted: dict[At, tuple[int, int]] = {}
             for at in places:
-                flight = Flight(at[1][1:])
+                flight = Flight(at[1][1:], (backend, at))
                 loads.enter_context(Loader(backend, at)._flying(flight))
                 if isinstance(turn := await backend.run(BeginLoad(at, flight.attempt)), Granted):
                     granted[at] = turn.right, flight.attempt
@@ -120,7 +121,7 @@ class Loader:
         awaited = replaced = 0
         is_too_old = min_ttl == math.inf  # A refresh needs a load that begins after it.
         while True:
-            own, marks = Flight(self._key), backend.marks(self._at)
+            own, marks = Flight(self._key, (backend, self._at)), backend.marks(self._at)
             flying: ExitStack[None] = ExitStack()
             with flying:
                 flying.enter_context(self._flying(own))
@@ -144,11 +145,11 @@ class Loader:
                     if is_here and (
                         flight is None or _is_stranded(flight) or (blocks and _runs_here(flight))
                     ):
-                        replaced = (
-                            attempt  # It was interrupted, or its loop does not run meanwhile.
-                        )
+                        # It was interrupted, or its loop does not run meanwhile.
+                        replaced = attempt
                         continue
                     if flight is None:
+                        _check_outer_loads(own)
                         awaited = 0 if min_ttl == math.inf else attempt
                         await backend.wait(marks, CHECK_INTERVAL)
                         continue
@@ -244,6 +245,16 @@ class Loader:
                         flight.task.cancel()
 
 
+def _check_outer_loads(flight: Flight) -> None:
+    """Raise `CacheError` inside a load of the same key, which another process has taken over.
+
+    The processes of a cycle would otherwise take over from each other for ever.
+    """
+    for outer in map(_flights().get, flight.waits.path[:-1]):
+        if outer is not None and outer.place == flight.place:
+            raise flight.waits.cycle()
+
+
 def _runs_here(flight: Flight) -> bool:
     return flight.task is not None and flight.task.get_loop() is running_loop()
 
@@ -271,6 +282,6 @@ def _outcome_of(flight: Flight, *, is_own: bool) -> LoadResult | None:
 
 
 @singleton
-def _flights() -> dict[int, Flight]:
+def _flights() -> dict[object, Flight]:
     # The process has one registry, so that a load that needs its own key is found through any handle.
     return {}

@@ -20,8 +20,8 @@ class MapStore:
     """Base class for a database behind a map. Override the methods that the map needs.
 
     Each operation has a single-key and a batch method. Each defaults to calling the other, so overriding one
-    is enough. The owner of the keys calls them on its event loop. Several members may call at once for
-    different keys, but normally only one member at a time for the same key.
+    is enough. They run on one event loop of the process: in a cluster, that of the keys' owner. Several
+    processes may call at once for different keys, but normally only one at a time for the same key.
 
     `TimeoutError` and `IndeterminateError` mean that a write may have been stored. Any other exception means
     that nothing was stored. Failed calls may be retried, so make writes idempotent.
@@ -91,7 +91,7 @@ class StoreConfig:
     """Write-behind: keys per call. A full batch is written without waiting for `delay`."""
 
     queue_max: int = 65_536
-    """Write-behind: keys queued on one member, including backups. A further write raises `OverloadedError`.
+    """Write-behind: keys queued on one host or member. A further write raises `OverloadedError`.
     The queue holds a second copy of each value.
     """
 

@@ -30,6 +30,7 @@ from cache.features.stores.operations import (
     ReadPending,
     Stage,
     Staged,
+    StageInMemory,
 )
 from cache.flights import Loaded
 from cache.store.operation import At, Operation, R
@@ -158,7 +159,8 @@ class Database:
     async def _stage(self, edit: Operation[Any], deadline: float) -> Staged:
         """Decide an edit. Wait for earlier writes of its key, and load the row if the edit needs it."""
         backend, config, at = self._backend, self.config, edit.at
-        first = Stage(at, edit, config.read, config.write, self._lease, config.delay)
+        kind = Stage if config.write else StageInMemory
+        first = kind(at, edit, config.read, config.write, self._lease, config.delay)
         while True:
             marks, stage = (
                 backend.marks(at),

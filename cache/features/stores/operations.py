@@ -176,6 +176,12 @@ class Stage(Operation[Staged], frozen=True):
         return Staged("done", result)
 
 
+class StageInMemory(Stage, frozen=True):
+    """Stands in for `Stage` in a process that only reads the database. Others may write to it."""
+
+    is_edit = True
+
+
 class ReadPending(Operation[Pending | None], frozen=True):
     """Returns a key's record."""
 

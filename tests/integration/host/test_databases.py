@@ -122,13 +122,15 @@ def test_queued_writes_outlast_the_kill_of_their_process(start, table):
     until(lambda: table.rows == {f"key{number}": number for number in range(100)})
 
 
-async def test_peers_are_refused_until_the_queue_is_flushed(start, url, table):
+async def test_a_move_is_refused_until_the_queue_is_flushed(start, url, table, tmp_path):
     worker = start(**backed(Table(table.path, is_down=True), "behind"))
     worker.set("key", 1)
     worker.kill()
 
-    with pytest.raises(ConfigError, match="writes of shop that their database lacks"):
-        await with_peers(url).open()
+    for moved in (with_peers(url), cache.open(f"{url}&data_dir={tmp_path}/data")):
+        with pytest.raises(ConfigError, match="writes that their database lacks"):
+            await moved.open()
+        await moved.close()
     await (await cache.open(url, **backed(table, "behind")).open()).close()
 
     async with with_peers(url):
@@ -169,6 +171,16 @@ def test_a_process_without_the_store_may_read_but_not_write(start, table):
         with pytest.raises(ConfigError, match="without its store"):
             getattr(script, call)(*arguments)
     assert {"key": 1} == table.rows
+
+
+def test_a_process_that_only_reads_the_database_lifts_no_guard(start, table):
+    start(**backed(table)).set("key", 1)
+    reader = start(**backed(table, write=None))
+    assert 1 == reader.get("key")
+
+    for process in (reader, start()):
+        with pytest.raises(ConfigError, match="writes to a database"):
+            process.set("key", 2)
 
 
 def test_a_process_can_say_that_a_map_has_no_database_any_more(start, table):

@@ -229,6 +229,17 @@ def test_the_lifetime_begins_when_an_idle_process_exits(url):
         assert 1 == shop.get("key")
 
 
+def test_a_script_adopts_the_lifetime_of_the_workers(start, url):
+    worker, script = start("&dump_lifetime=1s"), start()
+    for process in (worker, script):
+        process.set("key", 1)
+    for process in (worker, script):
+        process.kill()
+    time.sleep(1.1)
+
+    assert start().get("key") is None
+
+
 def list_files(_, folder):
     return [path for path in folder.rglob("*") if path.is_file()]
 

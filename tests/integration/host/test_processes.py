@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from cache import SyncCache, UnavailableError
+from cache import CacheError, SyncCache, UnavailableError
 from cache.codec import encode_key, encode_value
+from cache.features.loads import operations
 from cache.store.operation import Operation, locate
 from cache.store.shards import BusyError
 from tests.integration.host.workers import until
@@ -372,6 +373,30 @@ def test_processes_that_miss_together_load_once(start, board):
         worker.begin(load_counted, board, "report")
 
     assert [1] * 4 == [worker.result() for worker in workers]
+
+
+def load_in_a_cycle(shop, board, own):
+    operations.LEASE, begun = 0.5, numbers(board)
+
+    def load(key):
+        def factory():
+            begun[key] = 1
+            until(lambda: begun[1 - key])
+            return load(1 - key)
+
+        return shop.get_or_set(key, factory)
+
+    load(own)
+
+
+def test_loads_of_two_processes_that_need_each_other_raise(start, board):
+    workers = [start(), start()]
+    for own, worker in enumerate(workers):
+        worker.begin(load_in_a_cycle, board, own)
+
+    for worker in workers:
+        with pytest.raises(CacheError, match="would wait for itself"):
+            worker.result()
 
 
 @pytest.mark.parametrize(
