@@ -58,7 +58,7 @@ import cache, mod_wsgi
 from cache.durable import App, SyncApp
 
 def open_shop():
-    url = "cluster://siblings/shop?advertise=ADDRESS&directory="
+    url = "cluster://siblings/shop?advertise=ADDRESS&secret=only-for-tests&directory="
     return cache.SyncCache.shared(url + os.path.abspath("members"))
 
 def open_late():

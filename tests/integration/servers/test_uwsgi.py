@@ -26,7 +26,9 @@ from tests.ports import free_port
 pytestmark = pytest.mark.processes
 
 RUN_UWSGI: Final = "import pyuwsgi; pyuwsgi.run()"
-URL: Final = f"cluster://siblings/shop?partitions=16&advertise=127.0.0.1:{free_port()}"
+URL: Final = (
+    f"cluster://siblings/shop?partitions=16&advertise=127.0.0.1:{free_port()}&secret=only-for-tests"
+)
 APPLICATION: Final = f"""
 import atexit, concurrent.futures, ctypes, multiprocessing, os, pathlib, signal, threading, time
 import cache, pyuwsgi, uwsgi

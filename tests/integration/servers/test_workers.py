@@ -331,7 +331,7 @@ def runtime() -> Iterator[Path]:
 
 
 def url_of(runtime: Path) -> str:
-    return f"cluster://siblings/shop?advertise={host_address(runtime)}"
+    return f"cluster://siblings/shop?advertise={host_address(runtime)}&secret=only-for-tests"
 
 
 def files(folder: Path) -> list[Path]:
