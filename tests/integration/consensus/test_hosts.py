@@ -39,10 +39,9 @@ def worker(folder: Path, host: int, peers: list[str], **consistent: Any) -> Node
         host=f"host{host}",
         peers=peers,
         secret=SECRET,
-        dump_lifetime=None,
         consistent=ConsistentConfig.local(**consistent),
     )
-    return Node(config)
+    return Node(config.with_changes(dump_lifetime=None) if peers else config)
 
 
 @pytest.mark.parametrize("grows", [True, False])

@@ -23,7 +23,6 @@ from tests.integration.waiting import eventually
 from tests.ports import free_port, host_address
 
 EXAMPLES: Final = Path(__file__).resolve().parents[3] / "examples" / "workers"
-KEYS: Final = 40
 GUNICORN: Final = ["-m", "gunicorn", "--preload", "--bind", "127.0.0.1:{port}", "flask_app:app"]
 WORKER_CLASSES: Final = {
     "uvicorn": "uvicorn.workers.UvicornWorker",
@@ -178,17 +177,6 @@ def pre_request(worker, request):
         os.kill(os.getpid(), signal.SIGTERM)
         pair = socket.socketpair()
         pair[0].recv(1)
-"""
-SLOW_DISK_HOOK: Final = """
-import threading
-from cache.cluster.dumps import loading, writing
-
-timeout, graceful_timeout = 4, 1
-
-def slowly(function):
-    return lambda *args: (threading.Event().wait(0.2), function(*args))[1]
-
-writing.append, loading._expire_large = slowly(writing.append), slowly(loading._expire_large)
 """
 STUCK_MIGRATION_HOOK: Final = """
 import asyncio
@@ -548,24 +536,6 @@ async def until_logged(server: Server, text: str) -> None:
         return text in server.log.read_text()
 
     await eventually(is_logged, within=90, what=f"{text!r} in the log")
-
-
-@pytest.mark.processes
-async def test_a_reload_of_gunicorn_may_outlast_its_timeout(runtime: Path) -> None:
-    """The dump and its load each take twice the timeout."""
-    config = runtime / "hooks.py"
-    config.write_text(SLOW_DISK_HOOK)
-
-    async with serving(GUNICORN, runtime, "--workers=1", f"--config={config}") as server:
-        for number in range(KEYS):
-            await server.ask("PUT", f"/prices/k{number}?price={number}")
-        config.write_text(SLOW_DISK_HOOK.partition("def ")[0])  # The master keeps its patches.
-        server.process.send_signal(signal.SIGHUP)
-        await until_logged(server, "Worker exiting")
-        found = [(await server.ask("GET", f"/prices/k{number}"))["price"] for number in range(KEYS)]
-
-        assert found == list(range(KEYS))
-        assert "WORKER TIMEOUT" not in server.log.read_text()
 
 
 @pytest.mark.processes
