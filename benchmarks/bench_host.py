@@ -33,7 +33,15 @@ import cache
 VALUE = {"id": 1, "name": "x" * 60, "price": 12.5, "tags": ["a", "b"]}
 KEYS = [f"product:{number}" for number in range(20_000)]
 BLOCKING = ("first read", "repeated read", "miss", "first miss", "set", "set of a new key", "incr")
-ROWS = (*BLOCKING, "nine reads to one write", "get_many of 50", "async set", "async incr")
+PAGES = [random.Random(number).randbytes(100_000) for number in range(7)]
+ROWS = (
+    *BLOCKING,
+    "set of 100 kB",
+    "nine reads to one write",
+    "get_many of 50",
+    "async set",
+    "async incr",
+)
 
 
 class _OnRedis:
@@ -81,6 +89,7 @@ def calls_of(
         "first miss": lambda n: side.get(f"{own}:{n}"),
         "set": lambda n: side.set(drawn[n], {**VALUE, "id": n}, ttl=300),
         "set of a new key": lambda n: side.set(f"{own}:{n}", VALUE, ttl=300),
+        "set of 100 kB": lambda n: side.set(f"page:{n % 200}", PAGES[n % 7], ttl=300),
         "incr": lambda n: side.incr(f"n{n % 100}"),
         "nine reads to one write": lambda n: (
             side.get(drawn[n]) if n % 10 else side.set(drawn[n], {**VALUE, "id": n}, ttl=300)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
 
@@ -13,6 +14,9 @@ else:
     from typing import TypeVar  # Its `default` came with Python 3.13.
 
     V = TypeVar("V")
+
+Processor = Callable[..., Any]  # Any: MessagePack values in and out
+"""Called with a `MutableEntry` and the arguments of `execute`."""
 
 ABSENT: Final[Any] = object()  # Any: stands in for a value
 """The default of a read that must tell an absent key from a stored None."""

@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from cache.decorator import AsyncDecorator, CachedOptions
+    from cache.entries import Processor
     from cache.features.events import EntryEvents, EventKind
     from cache.features.locks import Lock
     from cache.features.pipelines import Pipeline
-    from cache.features.processors import Processor
     from cache.features.topics.plain import Topic, TopicCounts, TopicPattern
     from cache.features.topics.reliable import ReliableTopic
     from cache.sliding_window import Verdict

@@ -13,9 +13,9 @@ from cache.interface import Cache, SetOptions, at_most, key_filter
 from cache.keys import K, Key, Ttl, check_keys, check_plain_key, has_prefix
 
 if TYPE_CHECKING:
+    from cache.entries import Processor
     from cache.features.events import EntryEvents
     from cache.features.locks import Lock
-    from cache.features.processors import Processor
     from cache.features.topics.plain import TopicCounts, TopicPattern
 
 D = TypeVar("D")

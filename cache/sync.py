@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from cache.cluster.opened import ClusterCache
     from cache.decorator.cached import BlockingDecorator
     from cache.decorator.options import CachedOptions
+    from cache.entries import Processor
     from cache.features.blocking import (
         SyncEvents,
         SyncPipeline,
@@ -49,7 +50,6 @@ if TYPE_CHECKING:
     )
     from cache.features.events import EventKind
     from cache.features.locks import Lock, LockToken
-    from cache.features.processors import Processor
     from cache.features.topics.plain import TopicCounts
 
 # ruff: noqa: PLC0415  (a feature is imported on its first use)

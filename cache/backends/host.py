@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
     from cache.cluster.host_node import HostNode
     from cache.features.stores.calls import Home
+    from cache.features.stores.config import StoreConfig
     from cache.features.stores.database import Database
     from cache.ports.roles import Roles
 
@@ -55,11 +57,12 @@ class Host:
         place = Place.of(self.app, siblings.directory, kept, config.dump_lifetime)
         is_stated = config.dump_lifetime != LIFETIME_DEFAULT
         place = replace(place, is_visit=is_visit, states_lifetime=is_stated)
+        stores: Mapping[str, StoreConfig | None] = config.stores
         statement = Statement(
             time.time(),
             config.limits.memory_bytes_max,
             {pattern: policy.stated() for pattern, policy in config.maps.items()},
-            {name: bool(one) for name, one in config.stores.items() if not one or one.write},
+            {name: one is not None for name, one in stores.items() if one is None or one.write},
         )
         store = Store.at(place, partial(_upgrade, config))
         store.recent_bytes_max = config.limits.recent_bytes_max

@@ -13,10 +13,10 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
 from cache.durations import DEFAULT
+from cache.entries import Processor
 from cache.errors import ClosedError, ConfigError, WrongLoopError
 from cache.features.drivers import drive, sleep
 from cache.features.maps import SharedMap
-from cache.features.processors import Processor
 from cache.keys import Ttl
 from cache.serializers import Serializer
 from cache.store.folder import Life

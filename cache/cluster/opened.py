@@ -36,11 +36,12 @@ from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
+from cache.entries import Processor
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.exits.async_members import async_members
 from cache.exits.children import is_pool_child
 from cache.exits.gunicorn import repeat_missed_sigterm
-from cache.features.processors import Processor, Processors
+from cache.features.processors import Processors
 from cache.features.topics.plain import TopicCounts, check_topic
 from cache.forks import watch
 from cache.interface import Cache, CacheStats, ConnectedCache

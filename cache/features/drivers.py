@@ -29,20 +29,27 @@ TIMER_THREAD_IDLE: Final = 1.0
 
 def drive(steps: Coroutine[Any, Any, R]) -> R:  # Any: only `is_blocking` yields
     """Run a feature's coroutine in this thread, and return its result."""
+    outcome: list[R] = []
+    runner = _keeping(steps, outcome)
     try:
-        steps.send(None)
-        while True:
-            steps.send(_BLOCKING)
-    except StopIteration as done:
-        result: R = done.value
-        return result
+        next(runner, None)  # Most calls end here, and an exception would take longer than this.
+        while not outcome:
+            with suppress(StopIteration):
+                runner.send(_BLOCKING)
+        return outcome[0]
     except RuntimeError as error:
         # Python wraps a `StopIteration` when it leaves a coroutine (PEP 479).
         if error.args == ("coroutine raised StopIteration",) and error.__cause__ is not None:
             raise error.__cause__ from None
         raise
     finally:
-        steps.close()  # A signal handler may raise between two steps.
+        if not outcome:
+            steps.close()  # A signal handler may raise between two steps.
+
+
+@coroutine
+def _keeping(steps: Any, outcome: list[R]) -> Generator[None, object, None]:  # Any: a coroutine
+    outcome.append((yield from steps))
 
 
 @coroutine

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from cache.codec import check_key, decode_value, encode_key, naming_key
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import (
-    BatchError,
-    ClosedError,
     CodecError,
-    ConfigError,
-    IndeterminateError,
-    RejectedError,
 )
 from cache.features.backend import Backend
 from cache.interface import Cache, V
@@ -111,28 +105,3 @@ class Handle(Cache[V]):
 
     def _needs_types(self) -> bool:
         return self._decode is decode_value
-
-
-def raise_failed(failed: Sequence[tuple[Key, Exception]], count: int, what: str) -> None:
-    """Raise the error of a call with `count` keys or operations, if any of them has failed.
-
-    Raises:
-        RejectedError, ClosedError: nothing was applied.
-        BatchError: something was, or may have been.
-    """
-    if not failed:
-        return
-    first = failed[0][1]
-    is_rejection = isinstance(first, (RejectedError, ClosedError, ConfigError))
-    if count == 1 or (
-        len(failed) == count
-        and is_rejection
-        and all(type(error) is type(first) for _, error in failed)
-    ):
-        raise first
-    named = "; ".join(f"{key!r}: {error}" for key, error in failed[:3])
-    errors: dict[Key, Exception] = {}
-    for key, error in failed:
-        if key not in errors or isinstance(error, IndeterminateError):
-            errors[key] = error
-    raise BatchError(f"{len(failed)} of {count} {what} failed: {named}", errors) from first

@@ -7,15 +7,15 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 from cache.durations import DEFAULT
+from cache.entries import V
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 from cache.features.drivers import is_blocking
-from cache.features.handle import raise_failed
-from cache.interface import Cache, V
+from cache.features.failures import raise_failed
 from cache.keys import Key, Ttl, check_plain_key
 
 T = TypeVar("T")
 
-# Any: in this module, the options and results of the cache's methods.
+# Any: in this module, the `Cache`, and the options and results of its methods.
 
 
 class Pending(Generic[T]):
@@ -55,7 +55,7 @@ class Pipeline(Generic[V]):
     rejected. `Pending.result` gives the outcome of each. If the block raises, nothing is run.
     """
 
-    def __init__(self, cache: Cache[V]) -> None:
+    def __init__(self, cache: Any) -> None:
         self._cache = cache
         self._calls: list[tuple[Key, Callable[[], Awaitable[Any]], Pending[Any]]] = []
 

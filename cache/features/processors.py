@@ -10,11 +10,12 @@ import enum
 import inspect
 import math
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from cache.codec import decode_key, decode_value, encode_value
 from cache.durations import DEFAULT, Default, parse_ttl
+from cache.entries import Processor
 from cache.errors import ConfigError, OverloadedError, UnknownProcessorError
 from cache.features.drivers import sleep
 from cache.features.entries.operations import Edit
@@ -23,9 +24,6 @@ from cache.interface import V
 from cache.keys import Key, Ttl
 from cache.store.operation import At, Operation
 from cache.store.rows import Entry, Rows
-
-Processor = Callable[..., Any]  # Any: MessagePack values in and out
-"""Called with a `MutableEntry` and the arguments of `execute`."""
 
 RESERVED: Final = "cache."
 """Name prefix of the built-in processors."""
@@ -43,7 +41,7 @@ KEPT: Final = KeepTtl.KEPT
 
 
 class Change(NamedTuple):
-    """What a processor has left of an entry."""
+    """An entry as a processor has left it."""
 
     value: Any  # Any: the value as the cache keeps it
     """None if the key is absent."""

@@ -18,8 +18,9 @@ from cache.unusable_values import Unusable
 
 if TYPE_CHECKING:
     from cache.backends.local import PrivateStore
+    from cache.entries import Processor
     from cache.features.locks import Lock
-    from cache.features.processors import Processor, Processors
+    from cache.features.processors import Processors
     from cache.features.topics.plain import TopicCounts, TopicPattern
 
 # ruff: noqa: PLC0415  (a cache that only gets and sets loads no feature, and no SQLite)

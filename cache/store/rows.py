@@ -17,7 +17,7 @@ from cache.errors import OverloadedError
 from cache.store.header import READ_MASK, STAMP_SHIFT, Header
 from cache.store.operation import IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.records import Logs, Records, after_prefix, number_of
-from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, weight
+from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, WATCH_MAPS, weight
 from cache.store.settings import Settings
 from cache.store.terms import TAG, field_terms, tag_term
 
@@ -42,19 +42,17 @@ FOLLOWER_CHECKS: Final = 256
 IDLE_SLACK: Final = 9 / 8
 """A use keeps an entry for this many times `max_idle`, so that most reads need not write."""
 
-_IS_PLAIN: Final = (
-    f"(select not is_followed and indexes is null from maps where number = ?1 >> {MAP_SHIFT})"
-)
+_IS_PLAIN: Final = f"not exists (select 1 from watched where number = ?1 >> {MAP_SHIFT})"
 _OVERWRITE: Final = f"""
-    update entries set value = ?3, deadline = ?4, expiry = ?5, version = max(version + 1, ?6)
+    update entries set value = ?3, deadline = ?4, expiry = null, version = max(version + 1, ?6)
     where id = ?1 and key = ?2 and terms is null and coalesce(due, 9e999) <= ?4 and {_IS_PLAIN}"""
 _CHANGE: Final = f"""
     update entries set value = changed(value), version = max(version + 1, ?4)
     where id = ?1 and key = ?2 and terms is null and deadline > ?3 and {_IS_PLAIN}"""
 _INSERT: Final = f"""
-    insert into entries select ?1, nullif(?4, 9e999), ?4, ?5, ?6, null, ?2, ?3 where {_IS_PLAIN}
+    insert into entries select ?1, nullif(?4, 9e999), ?4, null, ?6, null, ?2, ?3 where {_IS_PLAIN}
     and not exists (select 1 from entries where id between ?1 and ?1 + {PROBES - 1})
-    and not exists (select 1 from records where space = ?7 and key = ?2)"""
+    and not exists (select 1 from records where space = '{LOADS}' || ?5 and key = ?2)"""
 _COLUMNS: Final = "id, key, value, deadline, coalesce(expiry, deadline), version, terms"
 _FIND: Final = (
     f"select {_COLUMNS} from entries where id between ?1 and ?1 + {PROBES - 1} and key = ?2"
@@ -120,6 +118,8 @@ class Rows:
     ) -> None:
         self.run: Callable[..., Any] = connection.cursor().execute  # Any: see `records.Run`
         self._changes = connection.changes
+        self._puts = [_OVERWRITE, _INSERT]
+        """The statement that has worked last is tried first."""
         self._change: Callable[[bytes], tuple[bytes, Any]]
         self._outcome: Any = None
         """The argument and the result of the running `change_plain`."""
@@ -211,13 +211,19 @@ class Rows:
     def set_indexes(self, name: str, paths: dict[str, int | None]) -> None:
         """Choose the fields whose terms later writes keep."""
         packed = encode(paths) if paths else None
+        self._watch_maps()
         self.run("update maps set indexes = ? where number = ?", (packed, self._map(name).number))
 
     def follow(self, name: str, follower: bytes, now: float) -> bytes:
         """Log the changes of a map while the calling process runs. Return the log's end."""
+        self._watch_maps()
         self.records.put(FOLLOWERS + name, follower, encode(self.caller))
         self.run("update maps set is_followed = 1 where number = ?", (self._map(name).number,))
         return self.logs.end(CHANGES + name) or self.logs.append(CHANGES + name, b"", now)
+
+    def _watch_maps(self) -> None:
+        if not self.run("select 1 from watched").fetchall():
+            self.run(WATCH_MAPS)
 
     def _log(self, of: _Map, kind: str, key: bytes, value: bytes, now: float) -> None:
         name, space = CHANGES + of.name, FOLLOWERS + of.name
@@ -280,12 +286,13 @@ class Rows:
         header.stamps[(spot & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
         self.written += len(key) + len(value) + ROW_BYTES
         first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
-        row = (first, key, value, expiry, None, int(now * VERSIONS_PER_SECOND))
-        self.run(_OVERWRITE, row)
-        if not self._changes():
-            self.run(_INSERT, (*row, LOADS + name))
-            return bool(self._changes())
-        return True
+        row = (first, key, value, expiry, name, int(now * VERSIONS_PER_SECOND))
+        for _ in self._puts:
+            self.run(self._puts[0], row)
+            if self._changes():
+                return True
+            self._puts.reverse()
+        return False
 
     def change_plain(
         self, at: At, change: Callable[[bytes], tuple[bytes, R]], now: float

@@ -31,12 +31,19 @@ def _counted(table: str, size: str, number: str) -> str:
     """  # noqa: S608  # Only constants are inserted.
 
 
+WATCH_MAPS: Final = """
+    drop view watched;
+    create view watched as select number from maps where is_followed or indexes is not null"""
+"""Makes `watched` list the maps whose changes have to be logged or indexed. Until a shard has one, the view
+is empty by definition, which spares each write a page."""
+
 SCHEMA: Final = f"""
     pragma auto_vacuum = full;
     create table maps (
         number integer primary key, name text unique, count int default 0, bytes int default 0,
         expired int default 0, evicted int default 0, is_followed int default 0, indexes blob);
     insert into maps (number) values (0);
+    create view watched as select 0 as number where 0;
     create table entries (
         id integer primary key, due real, deadline real, expiry real, version int, terms blob,
         key blob, value blob);

@@ -218,6 +218,9 @@ FUNCTION_LINES_MAX: Final = 60
 
 SLEEPING_TESTS: Final[Mapping[str, str]] = {
     "tests.unit.testing": "a sleep in the simulator is virtual, and the subject",
+    "tests.contract.features.conftest": "`until` polls a condition that another process makes true",
+    "tests.integration.host.workers": "`until` polls a condition that another process makes true",
+    "tests.integration.host.test_files": "a lifetime passes on the real clock, and a look would renew it",
     "tests.simulations": "loads and faults are paced by pauses, which are virtual in the simulator",
 }
 

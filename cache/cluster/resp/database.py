@@ -42,8 +42,8 @@ class ReadCounts(Protocol):
 class WholeDatabase(Database, Protocol):
     """The further methods that transactions and the commands on all keys call."""
 
-    name: str
-
+    @property
+    def name(self) -> str: ...
     @property
     def _counts(self) -> ReadCounts: ...
     def partition_of(self, key: Key) -> int: ...

@@ -26,7 +26,7 @@ from cache.features.entries.operations import (
 )
 from cache.features.entries.options import condition_of, seconds_until
 from cache.features.entries.reads import Reads
-from cache.features.handle import raise_failed
+from cache.features.failures import raise_failed
 from cache.interface import V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 

@@ -105,7 +105,7 @@ class Staged(Struct, frozen=True):
     """The outcome of `Stage`."""
 
     step: Literal["done", "wait", "load", "store"]
-    """What the caller does next."""
+    """The caller's next step."""
     result: Any = None  # Any: the result of the edit
     pending: Pending | None = None
 

@@ -123,11 +123,12 @@ def test_max_idle_keeps_only_what_is_read(url):
 
 
 async def test_a_burst_of_loads_stores_every_result(url):
+    all_begun = asyncio.Barrier(5000)
     async with cache.open(url) as shop:
 
         @shop.cached(key="item:{number}", ttl="1h")
         async def item(number: int) -> int:
-            await asyncio.sleep(0.05)
+            await all_begun.wait()
             return number
 
         assert list(range(5000)) == await asyncio.gather(*map(item, range(5000)))

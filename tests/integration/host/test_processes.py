@@ -9,7 +9,6 @@ import secrets
 import shutil
 import signal
 import threading
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -342,7 +341,7 @@ def test_processes_with_other_temporary_and_home_folders_share_the_cache(start, 
 def load_for_ever(shop, board):
     def factory():
         numbers(board)[0] = 1
-        time.sleep(600)
+        signal.pause()
 
     shop.get_or_set("report", factory)
 
@@ -351,26 +350,29 @@ def test_the_load_of_a_killed_process_is_taken_over_at_once(start, board):
     loading, waiting = start(), start()
     loading.begin(load_for_ever, board)
     until(lambda: numbers(board)[0])
-    waiting.begin(load_counted, board, "report")
+    waiting.begin(load_counted, board, 0, 1)
     loading.kill()
 
     until(waiting.is_done)
     assert 1 == waiting.result()
 
 
-def load_counted(shop, board, key):
+def load_counted(shop, board, own, callers):
+    numbers(board)[2 + own] = 1
+
     def factory():
         numbers(board)[1] += 1
-        time.sleep(0.2)
+        until(lambda: sum(numbers(board)[2:]) == callers)
         return numbers(board)[1]
 
-    return shop.get_or_set(key, factory)
+    return shop.get_or_set("report", factory)
 
 
 def test_processes_that_miss_together_load_once(start, board):
     workers = [start() for _ in range(4)]
-    for worker in workers:
-        worker.begin(load_counted, board, "report")
+    for own, worker in enumerate(workers):
+        worker.start()
+        worker.begin(load_counted, board, own, 4)
 
     assert [1] * 4 == [worker.result() for worker in workers]
 

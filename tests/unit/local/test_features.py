@@ -1,4 +1,4 @@
-"""What the features of a `LocalCache` do beyond their contract."""
+"""The features of a `LocalCache`, beyond their contract."""
 
 import math
 import os
