@@ -27,7 +27,8 @@ ALIASES: Final = frozenset({"cache.keys.Key", "cache.keys.Ttl"})
 """Types that the reference shows in signatures."""
 
 _IMPORT: Final = re.compile(
-    r"from ((?:cache|tests)\b[\w.]*) import (\([^)]*\)|[\w, *]+)|import ((?:cache|tests)\b[\w.]*)"
+    r"from ((?:cache|tests)\b[\w.]*) import (\([^)]*\)|[\w, *]+)"
+    r"|(?<!\w )import ((?:cache|tests)\b[\w.]*)"
 )
 _NOISE: Final = re.compile(r"#.*|\bas \w+")
 

@@ -13,9 +13,10 @@ from cache.clock import SystemClock
 from cache.errors import CacheError, ClosedError, CodecError, UnavailableError
 from cache.features.drivers import Tasks, drive, is_blocking, sleep
 from cache.keys import Key
+from cache.store.addresses import SHARD_SHIFT, At, locate, parts
 from cache.store.counts import Tally
 from cache.store.folder import Place
-from cache.store.operation import SHARD_SHIFT, At, Operation, locate, parts
+from cache.store.operation import Operation
 from cache.store.policies import Rules
 from cache.store.settings import Statement
 from cache.store.shards import BusyError

@@ -24,7 +24,8 @@ from cache.serializers import Serializer
 from cache.store.files import Files
 from cache.store.folder import Place
 from cache.store.policies import HIDDEN, LIFETIME_DEFAULT, PATTERN_MAX
-from cache.store.settings import AT, ReadSettings, Statement
+from cache.store.settings import Statement
+from cache.store.stating import AT, ReadSettings
 from cache.store.store import Store
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from cache.keys import Ttl
 from cache.serializers import Serializer
 from cache.store.folder import Life
 from cache.store.header import LIFE
-from cache.store.settings import AT, ReadSettings
+from cache.store.stating import AT, ReadSettings
 from cache.threads import running_loop
 
 if TYPE_CHECKING:

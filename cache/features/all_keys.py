@@ -14,8 +14,9 @@ from cache.features.loads.operations import note_invalidation
 from cache.globs import check_pattern, key_matcher
 from cache.interface import V
 from cache.keys import Key, check_tags
+from cache.store.addresses import At
 from cache.store.eviction import Purge
-from cache.store.operation import At, Operation
+from cache.store.operation import Operation
 from cache.store.rows import Rows, Totals
 from cache.store.terms import tag_term
 

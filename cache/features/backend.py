@@ -7,8 +7,9 @@ from typing import Protocol, TypeVar
 
 from cache.features.drivers import Tasks
 from cache.keys import Key
+from cache.store.addresses import At
 from cache.store.counts import Tally
-from cache.store.operation import At, Operation
+from cache.store.operation import Operation
 from cache.store.policies import Rules
 
 R = TypeVar("R")

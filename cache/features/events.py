@@ -14,8 +14,9 @@ from cache.errors import ConfigError
 from cache.features.backend import Backend
 from cache.features.streams import FETCH, Signals, Stream, pack_position, unpack_position
 from cache.keys import Key
+from cache.store.addresses import At
 from cache.store.eviction import Purge
-from cache.store.operation import At, Operation
+from cache.store.operation import Operation
 from cache.store.records import PLACE, Message
 from cache.store.rows import CHANGES, FOLLOWERS, Rows
 

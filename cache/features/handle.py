@@ -14,8 +14,8 @@ from cache.features.backend import Backend
 from cache.interface import Cache, V
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
+from cache.store.addresses import At
 from cache.store.counts import Calls
-from cache.store.operation import At
 from cache.unusable_values import Unusable
 from cache.values import ValueCodec
 

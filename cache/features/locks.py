@@ -19,7 +19,8 @@ from cache.durations import Wait, lease_of, seconds_of
 from cache.errors import CacheError, LockLostError, LockTimeoutError, OverloadedError, RejectedError
 from cache.features.backend import Backend
 from cache.features.drivers import Timer, is_blocking
-from cache.store.operation import At, Operation
+from cache.store.addresses import At
+from cache.store.operation import Operation
 from cache.store.rows import Rows
 
 LOCKS: Final = "locks:"

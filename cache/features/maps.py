@@ -20,8 +20,8 @@ from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTop
 from cache.interface import V
 from cache.keys import Key
 from cache.sliding_window import Verdict
+from cache.store.addresses import TOPICS
 from cache.store.eviction import Count
-from cache.store.operation import TOPICS
 from cache.store.rows import Totals
 
 

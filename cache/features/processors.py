@@ -22,7 +22,8 @@ from cache.features.entries.operations import Edit
 from cache.features.entries.reads import Reads
 from cache.interface import V
 from cache.keys import Key, Ttl
-from cache.store.operation import At, Operation
+from cache.store.addresses import At
+from cache.store.operation import Operation
 from cache.store.rows import Entry, Rows
 
 RESERVED: Final = "cache."

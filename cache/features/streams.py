@@ -14,7 +14,7 @@ from msgspec import MsgspecError
 from msgspec.msgpack import decode, encode
 
 from cache.errors import ClosedError, ConfigError
-from cache.store.operation import At
+from cache.store.addresses import At
 from cache.store.records import Message
 
 T = TypeVar("T")

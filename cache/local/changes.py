@@ -19,7 +19,7 @@ from cache.features.drivers import is_blocking
 from cache.features.events import LINGER_SECONDS, EntryEvents, EventKind
 from cache.features.streams import FETCH
 from cache.keys import Key
-from cache.store.operation import At
+from cache.store.addresses import At
 from cache.store.records import PLACE, Message
 from cache.store.rows import CHANGES_MAX
 

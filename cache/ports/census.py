@@ -12,9 +12,10 @@ from msgspec.msgpack import decode
 from cache.backends.direct import DirectBackend
 from cache.features.drivers import drive
 from cache.features.stores.operations import PENDING, Pending
+from cache.store.addresses import parts
 from cache.store.counts import Calls, calls_in
 from cache.store.eviction import Purge
-from cache.store.operation import Operation, parts
+from cache.store.operation import Operation
 from cache.store.policies import HIDDEN
 from cache.store.rows import Rows, Totals
 

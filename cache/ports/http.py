@@ -11,8 +11,8 @@ from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.port import HttpPort
 from cache.errors import CacheError, ConfigError
 from cache.ports.reports import observer_of
-from cache.store.settings import AT, ReadSettings
 from cache.store.shards import BusyError
+from cache.store.stating import AT, ReadSettings
 
 if TYPE_CHECKING:
     from cache.backends.host import Host

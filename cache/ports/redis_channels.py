@@ -23,7 +23,7 @@ from cache.features.drivers import drive
 from cache.features.topics import plain
 from cache.features.topics.plain import TOPIC, CountListeners, Publish, TopicCounts
 from cache.globs import expression
-from cache.store.operation import TOPICS
+from cache.store.addresses import TOPICS
 
 if TYPE_CHECKING:
     from cache.cluster.topics.subscription import Subscription

@@ -31,7 +31,7 @@ from cache.ports.rates import Rates, counts_of
 from cache.store.files import Files
 from cache.store.header import BORN_AT, LIFETIME
 from cache.store.rows import VERSIONS_PER_SECOND
-from cache.store.settings import AT, ReadSettings
+from cache.store.stating import AT, ReadSettings
 from cache.threads import singleton
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from cache.features.drivers import drive, sleep
 from cache.file_locks import lock_file, unlock_file
 from cache.forks import watch
 from cache.logs import GuardedLogger
-from cache.store.settings import AT, ReadSettings
+from cache.store.stating import AT, ReadSettings
 
 if TYPE_CHECKING:
     from cache.backends.host import Host

@@ -12,8 +12,9 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from cache.store.addresses import SHARD_SHIFT, At, parts
 from cache.store.header import READ_MASK, Header
-from cache.store.operation import SHARD_SHIFT, At, Operation, parts
+from cache.store.operation import Operation
 from cache.store.policies import OLDEST
 from cache.store.rows import VERSIONS_PER_SECOND, Rows, Totals
 from cache.store.settings import Settings

@@ -15,10 +15,11 @@ import apsw
 from cache.errors import IndeterminateError, OverloadedError, UnavailableError
 from cache.logs import GuardedLogger
 from cache.store import machine
+from cache.store.addresses import SHARD_SHIFT, SHARDS, At
 from cache.store.eviction import Eviction
 from cache.store.folder import Life, end
 from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header, cell_of
-from cache.store.operation import SHARD_SHIFT, SHARDS, At, Operation
+from cache.store.operation import Operation
 from cache.store.rows import Rows
 from cache.store.settings import Settings
 from cache.store.shards import BusyError, DamagedError, ShardFile, current_generation, in_memory

@@ -10,7 +10,7 @@ import mmap
 import os
 from typing import Final
 
-from cache.store.operation import SHARDS
+from cache.store.addresses import SHARDS
 
 FORMAT: Final = b"cachegrid store "
 FIRST_LINE: Final = FORMAT + b"1\n"

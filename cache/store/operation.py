@@ -1,31 +1,15 @@
-"""`Operation`, the unit of work between a feature and a store, and the address at which it runs."""
+"""`Operation`, the unit of work between a feature and a store."""
 
 from __future__ import annotations
 
-import functools
-from typing import TYPE_CHECKING, ClassVar, Final, Generic, TypeVar
+from typing import ClassVar, Generic, TypeVar
 
 from msgspec import Struct
-from xxhash import xxh3_64_intdigest
 
-if TYPE_CHECKING:
-    from cache.store.rows import Rows
+from cache.store.addresses import At
+from cache.store.rows import Rows
 
 R = TypeVar("R")
-
-SHARDS: Final = 16
-"""Files in a store, so that writers seldom meet."""
-
-SHARD_SHIFT: Final = 40
-IN_SHARD: Final = (1 << SHARD_SHIFT) - 1
-
-TOPICS: Final = "\0topics"
-ONE_FILE: Final = ("resp:", TOPICS)
-"""Maps with these prefixes lie in one file. Redis clients mix any keys in a transaction, and a subscriber's
-pattern may match any topic."""
-
-At = tuple[str, bytes, int]
-"""A map, an encoded key, and the *spot*: their hash, whose high bits choose the shard."""
 
 
 class Operation(Struct, Generic[R], frozen=True, gc=False):
@@ -46,30 +30,3 @@ class Operation(Struct, Generic[R], frozen=True, gc=False):
     def try_alone(self, rows: Rows, now: float) -> R | None:
         """Do the whole work in one statement, which needs no transaction, or do nothing and return None."""
         return None
-
-
-def locate(name: str, key: bytes) -> At:
-    """Return the address of an encoded key of the map `name`."""
-    seed, kept, fixed = _hashing(name)
-    return name, key, xxh3_64_intdigest(key, seed) >> 20 & kept | fixed
-
-
-def parts(name: str) -> list[At]:
-    """Return an address in each shard that can have keys of the map `name`."""
-    seed, kept, fixed = _hashing(name)
-    spots = [fixed] if kept == IN_SHARD else [shard << SHARD_SHIFT for shard in range(SHARDS)]
-    return [(name, b"", spot | seed & IN_SHARD) for spot in spots]
-
-
-def part_of(name: str, shard: int) -> At:
-    """Return the address among `parts(name)` that lies in `shard`."""
-    return name, b"", shard << SHARD_SHIFT | _hashing(name)[0] & IN_SHARD
-
-
-@functools.lru_cache(4096)
-def _hashing(name: str) -> tuple[int, int, int]:
-    """Return a map's seed, the bits of a spot that its key chooses, and the other bits."""
-    seed = xxh3_64_intdigest(name.encode())
-    if name.startswith(ONE_FILE):
-        return seed, IN_SHARD, seed % SHARDS << SHARD_SHIFT
-    return seed, -1, 0

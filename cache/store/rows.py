@@ -14,8 +14,8 @@ from msgspec.msgpack import decode, encode
 
 from cache.codec import key_starts
 from cache.errors import OverloadedError
+from cache.store.addresses import IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.header import READ_MASK, STAMP_SHIFT, Header
-from cache.store.operation import IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.records import Logs, Records, after_prefix, number_of
 from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, WATCH_MAPS, weight
 from cache.store.settings import Settings

@@ -6,23 +6,13 @@ setting wins, so a reload changes it, and a script without settings adopts those
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
 from msgspec import Struct
-from msgspec.msgpack import decode, encode
 
 from cache.errors import CodecError
-from cache.store.operation import At, Operation
 from cache.store.policies import MapPolicy, Policies
-
-if TYPE_CHECKING:
-    from cache.store.rows import Rows
-
-AT: Final[At] = ("", b"", 0)
-STATEMENTS: Final = "statements"
-BACKED: Final = "backed"
 
 
 class Statement(Struct, frozen=True):
@@ -94,39 +84,3 @@ class Settings:
         self.has_bounds = any(
             one.get("max_bytes") or one.get("max_entries") for one in stated.values()
         )
-
-
-class ReadSettings(Operation[tuple[dict[int, list[Statement]], dict[str, float]]], frozen=True):
-    """Returns the statements of each live process, and what `State` has noted of each map's database."""
-
-    writes = False
-
-    def apply(self, rows: Rows, now: float) -> tuple[dict[int, list[Statement]], dict[str, float]]:
-        stated = {int(holder): value for holder, value in rows.records.items(STATEMENTS, now)}
-        return (
-            {
-                h: decode(value, type=list[Statement])
-                for h, value in stated.items()
-                if rows.is_alive(h)
-            },
-            {name.decode(): decode(value) for name, value in rows.records.items(BACKED, now)},
-        )
-
-
-class State(Operation[None], frozen=True):
-    """Replaces the statements of the calling process, and removes those of the dead."""
-
-    statements: list[Statement]
-
-    def apply(self, rows: Rows, now: float) -> None:
-        for holder, _ in rows.records.items(STATEMENTS, now):
-            if not rows.is_alive(int(holder)):
-                rows.records.remove(STATEMENTS, holder)
-        rows.records.put(STATEMENTS, b"%d" % rows.caller, encode(self.statements))
-        for statement in self.statements:
-            for name, is_backed in statement.backed.items():
-                # The sign says whether the map is backed. A worker of an older deploy cannot undo a change.
-                earlier = rows.records.get(BACKED, name.encode(), now)
-                if earlier is None or abs(decode(earlier)) <= statement.made_at:
-                    said = math.copysign(statement.made_at, 1 if is_backed else -1)
-                    rows.records.put(BACKED, name.encode(), encode(said))

@@ -18,8 +18,8 @@ from typing import Final
 
 import apsw
 
+from cache.store.addresses import SHARDS
 from cache.store.header import Header
-from cache.store.operation import SHARDS
 from cache.store.schema import SCHEMA
 
 with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory.

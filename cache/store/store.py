@@ -28,13 +28,15 @@ from cache.errors import (
 from cache.forks import watch
 from cache.keys import Key
 from cache.store import machine
+from cache.store.addresses import At, locate, parts
 from cache.store.counts import AddCalls, Tally
 from cache.store.files import Files, Remembered
 from cache.store.folder import Life, Place, join
 from cache.store.header import BORN_AT, LIFETIME, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
-from cache.store.operation import At, Operation, locate, parts
-from cache.store.settings import AT, ReadSettings, State, Statement
+from cache.store.operation import Operation
+from cache.store.settings import Statement
 from cache.store.shards import BusyError
+from cache.store.stating import AT, ReadSettings, State
 from cache.threads import singleton
 
 R = TypeVar("R")

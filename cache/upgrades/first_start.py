@@ -11,8 +11,9 @@ from cache.features.queries.handle import AddIndex
 from cache.features.stores.operations import Pending, write_pending
 from cache.features.topics.reliable import RELIABLE, log_of
 from cache.logs import GuardedLogger
+from cache.store.addresses import SHARD_SHIFT, At, locate, parts
 from cache.store.files import Files
-from cache.store.operation import SHARD_SHIFT, At, Operation, locate, parts
+from cache.store.operation import Operation
 from cache.store.records import PLACE
 from cache.store.rows import Rows
 from cache.upgrades.dumps import (

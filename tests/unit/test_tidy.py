@@ -46,6 +46,7 @@ LAYERS: Final = ("cache.store", "cache.features", "cache.backends")
 
 UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
     ("cache.backends.host", "cache.cluster.host_node"): "`.node` loads its module on first use",
+    ("cache.interface", "cache.namespaces"): "every cache makes namespaces, which are caches",
     ("cache.backends.host", "cache.ports.roles"): "only a URL with a port loads the ports",
 }
 """Imports that may close a circle, each with its reason."""
@@ -176,10 +177,12 @@ PURE: Final = (
     "cache.local.eviction",
     "cache.local.store",
     "cache.storage.records",
+    "cache.store.addresses",
     "cache.store.operation",
     "cache.store.policies",
     "cache.store.records",
     "cache.store.settings",
+    "cache.store.stating",
     "cache.testing.proxy.shaping",
     "cache.testing.proxy.toxics",
     "cache.testing.timeline",

@@ -16,7 +16,7 @@ from cache.features.handle import Handle
 from cache.features.loads.loader import Loader
 from cache.interface import V
 from cache.keys import K, Key, check_keys
-from cache.store.operation import At
+from cache.store.addresses import At
 from cache.store.rows import VERSIONS_PER_SECOND, Entry
 
 SLICE: Final = 4096

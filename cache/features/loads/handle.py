@@ -17,7 +17,7 @@ from cache.flights import Factory, Loaded, check_factory
 from cache.interface import V
 from cache.keys import Key, Ttl, check_tags
 from cache.sharing import check_reusable
-from cache.store.operation import At
+from cache.store.addresses import At
 from cache.unusable_values import LoadResult
 
 

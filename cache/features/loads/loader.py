@@ -11,7 +11,7 @@ import math
 import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from cache.asyncio_cleanup import FutureWaiters
 from cache.errors import CacheError, ClosedError, LoaderError, StoreError
@@ -21,13 +21,10 @@ from cache.features.loads.operations import BeginLoad, EndLoad, Found, Granted, 
 from cache.logs import GuardedLogger
 from cache.remote_errors import pack_error, unpack_error
 from cache.sharing import private_error
-from cache.store.operation import At
+from cache.store.addresses import At
 from cache.threads import running_loop, singleton
 from cache.unusable_values import LoadResult
 from cache.waits import Waits
-
-if TYPE_CHECKING:
-    from cache.features.stores.database import Database
 
 logger = GuardedLogger(__name__)
 
@@ -45,6 +42,18 @@ class Made(NamedTuple):
 
 Make = Callable[[bool], Awaitable[Made]]
 """Makes a value. It is told whether the caller is blocking."""
+
+
+class Source(Protocol):
+    """The database behind a map."""
+
+    async def load(self, at: At) -> Made:
+        """Return a key's row."""
+        ...
+
+    async def load_many(self, places: Sequence[At]) -> dict[At, Made]:
+        """Return the rows of keys."""
+        ...
 
 
 class Flight:
@@ -80,14 +89,14 @@ class Loader:
         self._at = at
         self._key = at[1][1:] if key is None else key
 
-    async def row(self, database: Database) -> bytes | None:
+    async def row(self, database: Source) -> bytes | None:
         """Return the key's encoded row in the map's database."""
         result = await self.load(lambda _: database.load(self._at), BeginLoad, wants_row=True)
         return result if result is None or isinstance(result, bytes) else result.raw
 
     @staticmethod
     async def rows(
-        backend: Backend, places: Sequence[At], database: Database
+        backend: Backend, places: Sequence[At], database: Source
     ) -> dict[At, bytes | None]:
         """Return the encoded rows of many keys. One query loads those that nobody else is loading."""
         found: dict[At, bytes | None] = {}

@@ -13,7 +13,8 @@ from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
 from msgspec.structs import replace
 
-from cache.store.operation import At, Operation
+from cache.store.addresses import At
+from cache.store.operation import Operation
 from cache.store.rows import LOADS, Rows
 
 LEASE: Final = 30.0

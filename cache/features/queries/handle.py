@@ -19,7 +19,8 @@ from cache.features.entries.operations import Get
 from cache.features.queries.conditions import Range, ranges_of, with_index
 from cache.interface import V
 from cache.keys import Key
-from cache.store.operation import At, Operation
+from cache.store.addresses import At
+from cache.store.operation import Operation
 from cache.store.rows import Rows
 
 INDEXES: Final = "indexes"

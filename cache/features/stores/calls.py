@@ -15,7 +15,7 @@ from cache.errors import IndeterminateError, OperationTimeoutError, StoreError, 
 from cache.features.drivers import Tasks, is_blocking
 from cache.features.stores.config import StoreConfig
 from cache.features.stores.operations import Pending
-from cache.store.operation import At
+from cache.store.addresses import At
 from cache.threads import running_loop
 from cache.values import ValueCodec
 

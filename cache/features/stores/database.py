@@ -33,7 +33,8 @@ from cache.features.stores.operations import (
     StageInMemory,
 )
 from cache.flights import Loaded
-from cache.store.operation import At, Operation, R
+from cache.store.addresses import At
+from cache.store.operation import Operation, R
 from cache.unusable_values import LoadResult
 
 WAIT_STEP: Final = 0.02

@@ -19,7 +19,7 @@ from cache.features.stores.calls import Calls, is_unknown
 from cache.features.stores.config import StoreConfig, overrides
 from cache.features.stores.operations import CountPending, Finish, Pending, Postpone, Take
 from cache.logs import GuardedLogger
-from cache.store.operation import At
+from cache.store.addresses import At
 
 logger = GuardedLogger(__name__)
 

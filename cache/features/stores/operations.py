@@ -19,7 +19,8 @@ from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
 
 from cache.features.entries.operations import Put
-from cache.store.operation import At, Operation
+from cache.store.addresses import At
+from cache.store.operation import Operation
 from cache.store.rows import Entry, Rows
 
 PENDING: Final = "pending:"

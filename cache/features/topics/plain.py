@@ -23,7 +23,8 @@ from cache.features.drivers import is_blocking
 from cache.features.streams import Stream
 from cache.globs import check_ranges, expression
 from cache.keys import plain_text
-from cache.store.operation import TOPICS, At, Operation, locate
+from cache.store.addresses import TOPICS, At, locate
+from cache.store.operation import Operation
 from cache.store.records import Message
 from cache.store.rows import Rows
 

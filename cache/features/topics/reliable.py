@@ -11,7 +11,8 @@ from cache.errors import ConfigError
 from cache.features.backend import Backend
 from cache.features.streams import FETCH, Stream, pack_position, unpack_position
 from cache.features.topics.plain import check_counts, check_topic
-from cache.store.operation import At, Operation
+from cache.store.addresses import At
+from cache.store.operation import Operation
 from cache.store.records import PLACE, Message, number_of
 from cache.store.rows import Rows
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cache import ConfigError, OverloadedError, SyncCache
-from cache.store import machine, operation
+from cache.store import addresses, machine
 from tests.integration.host.workers import until
 
 OLD = {f"key{number}": f"old {number}" * 20 for number in range(2000)}
@@ -276,7 +276,7 @@ def test_versions_rise_after_a_store_was_dropped(url, folder):
 
 
 def test_keys_with_equal_hashes_stay_apart(url, monkeypatch):
-    monkeypatch.setattr(operation, "xxh3_64_intdigest", lambda *_: 1 << 50)
+    monkeypatch.setattr(addresses, "xxh3_64_intdigest", lambda *_: 1 << 50)
     values = {f"key{number}": number for number in range(8)}
 
     with SyncCache.open(f"{url.replace('/shop?', '/shop/colliding?')}") as shop:

@@ -17,7 +17,8 @@ import pytest
 from cache import CacheError, SyncCache, UnavailableError
 from cache.codec import encode_key, encode_value
 from cache.features.loads import operations
-from cache.store.operation import Operation, locate
+from cache.store.addresses import locate
+from cache.store.operation import Operation
 from cache.store.shards import BusyError
 from tests.integration.host.workers import until
 

@@ -1,0 +1,49 @@
+"""The address of a key: its map, its bytes, and the hash that chooses its shard."""
+
+from __future__ import annotations
+
+import functools
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+SHARDS: Final = 16
+"""Files in a store, so that writers seldom meet."""
+
+SHARD_SHIFT: Final = 40
+IN_SHARD: Final = (1 << SHARD_SHIFT) - 1
+
+TOPICS: Final = "\0topics"
+ONE_FILE: Final = ("resp:", TOPICS)
+"""Maps with these prefixes lie in one file. Redis clients mix any keys in a transaction, and a subscriber's
+pattern may match any topic."""
+
+At = tuple[str, bytes, int]
+"""A map, an encoded key, and the *spot*: their hash, whose high bits choose the shard."""
+
+
+def locate(name: str, key: bytes) -> At:
+    """Return the address of an encoded key of the map `name`."""
+    seed, kept, fixed = _hashing(name)
+    return name, key, xxh3_64_intdigest(key, seed) >> 20 & kept | fixed
+
+
+def parts(name: str) -> list[At]:
+    """Return an address in each shard that can have keys of the map `name`."""
+    seed, kept, fixed = _hashing(name)
+    spots = [fixed] if kept == IN_SHARD else [shard << SHARD_SHIFT for shard in range(SHARDS)]
+    return [(name, b"", spot | seed & IN_SHARD) for spot in spots]
+
+
+def part_of(name: str, shard: int) -> At:
+    """Return the address among `parts(name)` that lies in `shard`."""
+    return name, b"", shard << SHARD_SHIFT | _hashing(name)[0] & IN_SHARD
+
+
+@functools.lru_cache(4096)
+def _hashing(name: str) -> tuple[int, int, int]:
+    """Return a map's seed, the bits of a spot that its key chooses, and the other bits."""
+    seed = xxh3_64_intdigest(name.encode())
+    if name.startswith(ONE_FILE):
+        return seed, IN_SHARD, seed % SHARDS << SHARD_SHIFT
+    return seed, -1, 0
