@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final, TypeVar
 
 from cache.clock import SystemClock
+from cache.entries import UNKNOWN
 from cache.errors import CacheError, ClosedError, CodecError, UnavailableError
 from cache.features.drivers import Tasks, drive, is_blocking, sleep
 from cache.keys import Key
@@ -47,6 +48,7 @@ class DirectBackend:
         timeout: seconds that a call may wait for other processes.
         value_bytes_max: the limit of an encoded value.
         on_enter: called at the first call, also after a fork and after `reopen`.
+        on_first_run: then awaited before the first operation, by that operation's driver.
     """
 
     locate = staticmethod(locate)
@@ -62,6 +64,7 @@ class DirectBackend:
         timeout: float = 5.0,
         value_bytes_max: int = 64 << 20,
         on_enter: Callable[[], None] = lambda: None,
+        on_first_run: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.store = store
         self.timeout = timeout
@@ -70,11 +73,12 @@ class DirectBackend:
         self.now = store.now
         self._entry = statement, place
         self._on_enter = on_enter
+        self._on_first_run = on_first_run
         self._value_bytes_max = value_bytes_max
         self._watchers: dict[asyncio.AbstractEventLoop, _Watcher] = {}
         self._signals_seen = 0
         self.is_closed = False
-        self._is_entered = False
+        self._is_entered = self.is_running = False
         self.peek = self._first_peek
 
     def __repr__(self) -> str:
@@ -111,30 +115,43 @@ class DirectBackend:
             )
         self.store.enter(self, *self._entry)
         self._on_enter()
-        self._is_entered, self.peek = True, self.store.peek
+        self._is_entered = True
+        if self._on_first_run is None:
+            self.is_running, self.peek = True, self.store.peek
+
+    async def _begin(self) -> None:
+        if not self._is_entered:
+            self._enter()
+        if self._on_first_run is not None:
+            await self._on_first_run()
+            self.is_running = self._is_entered
+            if self.is_running and not self.is_closed:
+                self.peek = self.store.peek
 
     def forked(self) -> None:
         """Begin anew in a forked child. The store calls this."""
-        self._is_entered, self.peek, self._watchers = False, self._first_peek, {}
+        self._is_entered = self.is_running = False
+        self.peek, self._watchers = self._first_peek, {}
         self.tasks.leave_to_parent()
         self.tally.take()  # The parent publishes these calls.
 
     def _first_peek(self, name: str, key: Key) -> bytes | None:
-        self._enter()
-        return self.store.peek(name, key)
+        if self.is_closed or not self._is_entered:
+            self._enter()
+        return self.store.peek(name, key) if self.is_running else UNKNOWN
 
     def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
         """Return `peek` of each key."""
         if self.is_closed or not self._is_entered:
             self._enter()
-        return self.store.peek_many(name, keys)
+        return self.store.peek_many(name, keys) if self.is_running else [UNKNOWN] * len(keys)
 
     async def run(self, operation: Operation[R]) -> R:
         """Run an operation, and wait while another process is in its way."""
         spins, began_at = 0, 0.0
         while True:
-            if not self._is_entered:
-                self._enter()
+            if not self.is_running:
+                await self._begin()
             try:
                 result = self.store.run(operation)
             except BusyError as error:
@@ -211,7 +228,7 @@ class DirectBackend:
             self.is_closed, self.peek = True, self._first_peek
             await self.tasks.cancel()
         finally:
-            self._is_entered = False
+            self._is_entered = self.is_running = False
             for watcher in list(self._watchers.values()):
                 watcher.look_soon(wakes_all=True)
             self.store.leave(self)

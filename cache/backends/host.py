@@ -16,6 +16,7 @@ from cache.asyncio_cleanup import anyio_shield, time_limit
 from cache.backends.direct import DirectBackend
 from cache.durations import DEFAULT
 from cache.errors import CacheError, ClosedError, ConfigError, require
+from cache.features.drivers import is_blocking
 from cache.features.maps import SharedMap
 from cache.features.processors import Processors
 from cache.interface import ConnectedCache, V
@@ -27,6 +28,7 @@ from cache.store.policies import HIDDEN, LIFETIME_DEFAULT, PATTERN_MAX
 from cache.store.settings import Statement
 from cache.store.stating import AT, ReadSettings
 from cache.store.store import Store
+from cache.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
@@ -65,6 +67,7 @@ class Host:
             {pattern: policy.stated() for pattern, policy in config.maps.items()},
             {name: one is not None for name, one in stores.items() if one is None or one.write},
         )
+        self._needs_flush = any(statement.backed.values())
         store = Store.at(place, partial(_upgrade, config))
         store.recent_bytes_max = config.limits.recent_bytes_max
         self.backend = DirectBackend(
@@ -74,6 +77,7 @@ class Host:
             timeout=config.operation_timeout,
             value_bytes_max=config.limits.value_bytes_max,
             on_enter=self._on_enter,
+            on_first_run=self._begin_flushing if self._needs_flush else None,
         )
         self.processors = Processors()
         self.roles: Roles | None = None
@@ -142,6 +146,12 @@ class Host:
             self.roles = self.roles or Roles(self)
             self.roles.start()
 
+    async def _begin_flushing(self) -> None:
+        """Finish the writes that other processes have left, even if this one only reads."""
+        # `stats` blocks in async code, too, and must not decide on which loop the stores run.
+        if self._home is not None and not (running_loop() and await is_blocking()):
+            await self._home.settle()
+
     async def start(self) -> None:
         """Open the files now, so that wrong settings show at once, and begin to flush queued writes."""
         await self.backend.run(ReadSettings(AT))
@@ -157,9 +167,14 @@ class Host:
         return loop_thread().loop()
 
     async def _keep_flushing(self) -> None:
-        await asyncio.gather(
-            *(one.flusher.run() for one in self._databases.values() if one.config.write)
-        )
+        flushers = [one.flusher for one in self._databases.values() if one.config.write]
+        try:
+            await asyncio.gather(*(flusher.run() for flusher in flushers))
+        except asyncio.CancelledError:
+            if not self.backend.is_closed:  # The loop is ending, and no other may follow.
+                with suppress(CacheError):
+                    await self._flush()
+            raise
 
     async def _flush(self) -> None:
         with suppress(TimeoutError):
@@ -174,7 +189,7 @@ class Host:
                     await self.roles.stop()
                 if self._node is not None:
                     await self._node.release()
-                if self._home is not None and self._home.is_running and not self.backend.is_closed:
+                if self._home is not None and self.backend.is_running and self._needs_flush:
                     with suppress(
                         CacheError
                     ):  # The writes stay in the store, for the next process.
@@ -182,7 +197,7 @@ class Host:
             finally:
                 await self.backend.close()
                 if self._home is not None:
-                    self._home.loop = None
+                    self._home.forget()
 
 
 class HostCache(SharedMap[V], ConnectedCache[V]):
@@ -260,18 +275,19 @@ def _check(config: ClusterConfig) -> None:
     require(config.admit == "all", "admit", config.admit, rule)
 
 
-def _upgrade(config: ClusterConfig, files: Files, is_first: bool) -> None:
+def _upgrade(config: ClusterConfig, files: Files, is_first: bool) -> list[Path]:
     """Take over what the workers of an older release have left. Only a store's first process does this."""
     upgrades = importlib.import_module("cache.upgrades.first_start")  # It lies above this layer.
     siblings: Any = config.discovery  # Any: see `Host`
     directory, kept = siblings.directory, config.dump_dir or config.data_dir
-    upgrades.take_over(
+    imported: list[Path] = upgrades.take_over(
         files,
         siblings.app,
         directory and Path(directory),
         kept and Path(kept),
         config.dump_lifetime if is_first else None,
     )
+    return imported
 
 
 def run_setup(where: str, node: object) -> None:

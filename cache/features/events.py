@@ -98,7 +98,9 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
         after: str | None = None,
     ) -> None:
         super().__init__(signals, places)
-        self._kinds = KINDS if kinds is None else tuple(kinds)
+        self._kinds = (
+            KINDS if kinds is None else (kinds,) if isinstance(kinds, str) else tuple(kinds)
+        )
         if not self._kinds or any(kind not in KINDS for kind in self._kinds):
             raise ConfigError(f"kinds={self._kinds!r}: give one or more of {KINDS}")
         if key is not None and prefix is not None:

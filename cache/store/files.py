@@ -52,8 +52,8 @@ class _Shard:
         self.number = number
         self.mark = number * PROCESSES_MAX + seat
         """This process's cell in `Header.writing`."""
-        self.lock = threading.Lock()
-        """Guards the connection and all other fields."""
+        self.lock = threading.RLock()
+        """Guards the connection and all other fields. A signal handler may need it during a fork."""
         self.rows: Rows | None = None
         self.connection: apsw.Connection
         self.file: ShardFile | None = None
@@ -127,6 +127,8 @@ class Files:
                         " file, which may lack that write; read the key before you repeat the call"
                     )
                 raise BusyError("a file was replaced")
+            if shard.stuck and operation.writes:
+                shard.stuck.pop("lock", None)
             while rows.signals:
                 self.signal_count += 1
                 header.stamps[(rows.signals.pop() & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
@@ -256,14 +258,12 @@ class Files:
         raise BusyError(f"a file in {life.home} is damaged: {error}") from error
 
     def _pass_stopped_writer(self, shard: _Shard) -> None:
+        progress: object = shard.generation  # Its first opener keeps out readers, too.
         if shard.rows is not None:
             with suppress(apsw.Error):
-                commits = (
-                    shard.rows.run("pragma data_version").fetchall(),
-                    shard.connection.total_changes(),
-                )
-                if self._has_lasted(shard, "lock", commits):
-                    self._retire(shard, "a stopped process holds its lock")
+                progress = shard.rows.run("pragma data_version").fetchall()
+        if self._has_lasted(shard, "lock", progress):
+            self._retire(shard, "a stopped process holds its lock")
 
     def _retire(self, shard: _Shard, reason: str) -> None:
         self.header.retire(shard.number, shard.generation)
@@ -278,13 +278,20 @@ class Files:
         )
 
     def _on_full_disk(self, shard: _Shard, operation: Operation[R], life: Life) -> R:
-        """Refuse a write. A removal must not fail, or the old value would stay, so it voids the file."""
+        """Refuse a write. A removal must not fail, or the old value would stay, so it voids the file.
+
+        Only a file with queued writes refuses a removal, too, because those exist nowhere else.
+        """
         if shard.rows is not None and not self._has_failed_before(shard):
             with suppress(apsw.Error):  # The log can then be written from its start.
                 shard.rows.run("pragma wal_checkpoint(restart)").fetchall()
             raise BusyError(f"the disk of {life.home} is full")
         is_void = self.header.is_void(shard.number, shard.generation)
-        if operation.removes and not is_void:
+        if (
+            operation.removes
+            and not is_void
+            and not (shard.file and shard.file.has_queued_writes())
+        ):
             self._void(shard, life, "its disk is too full for a delete")
             raise BusyError(f"the disk of {life.home} is full")
         if is_void and (operation.removes or not operation.writes):

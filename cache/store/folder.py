@@ -15,7 +15,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Container, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -27,6 +27,7 @@ from cache.logs import GuardedLogger
 from cache.store import machine
 from cache.store.header import (
     BORN_AT,
+    CHANGED,
     FIRST_LINE,
     FORMAT,
     LIFE,
@@ -39,7 +40,7 @@ from cache.store.header import (
 )
 from cache.store.private import make_private_folder, network_namespace, private_runtime_folder
 from cache.store.seats import Seats
-from cache.store.shards import BusyError, create_shards, has_queued_writes
+from cache.store.shards import BusyError, create_shards, has_queued_writes, remove_entries
 
 with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory.
     import fcntl
@@ -78,6 +79,11 @@ class Place:
         meeting = Path(root) / f"{app}.store{network_namespace()}"
         is_kept = kept is not None and lifetime is not None
         return cls(meeting, Path(str(kept)) / app / "store" if is_kept else None, lifetime)
+
+    def accepts(self, home: Path) -> bool:
+        """Return whether files in a folder meet these settings."""
+        is_there = self.kept is None or self.kept.resolve() == home
+        return is_there and (self.lifetime is not None or machine.is_in_memory(home))
 
     def home(self) -> Path:
         """Return the folder that has the files now."""
@@ -120,6 +126,11 @@ class Life:
         """
         return self.header.times[ORIGIN] - machine.clock_offset()
 
+    def state_lifetime(self, place: Place) -> None:
+        """Replace the lifetime that running processes have given the store, if `place` has its own."""
+        if place.states_lifetime and not place.is_visit:
+            self.header.times[LIFETIME] = place.lifetime or 0.0
+
     def is_current(self) -> bool:
         """Return whether this life has not ended."""
         status = os.fstat(self._descriptor)
@@ -134,7 +145,7 @@ class Life:
                 return "the machine has restarted while it was in use"
             now = time.time()
         if now - times[USED_AT] >= times[LIFETIME]:
-            return "nobody has opened it for its dump_lifetime"
+            return "nobody has used it for its dump_lifetime"
         return None
 
     def is_of_another_boot(self) -> bool:
@@ -183,8 +194,9 @@ class Life:
             os.close(descriptor)
 
 
-Prepare = Callable[[Life, bool], None]
-"""Called before the first process uses a life, and told whether the store has never served."""
+Prepare = Callable[[Life, bool], list[Path]]
+"""Called before the first process uses a life, and told whether the store has never served. Returns the files
+that it has imported, which are removed once the store has begun."""
 
 
 def join(place: Place, prepare: Prepare, in_use: Container[Path]) -> Life:
@@ -204,7 +216,7 @@ def join(place: Place, prepare: Prepare, in_use: Container[Path]) -> Life:
     home = place.home() if place.kept is None else place.kept.resolve()
     if home in in_use:
         raise ConfigError(f"{home}: this process has it open with another directory=; use one URL")
-    if place.lifetime is None and not machine.is_in_memory(home):
+    if not place.accepts(home):
         raise ConfigError(
             f"dump_lifetime=none keeps entries off the disk, but {home} is on one; give directory= a"
             " folder in a tmpfs, such as a /dev/shm of 1 GiB or more"
@@ -300,12 +312,22 @@ def _link(place: Place, kept: Path) -> bool:
             " data_dir and dump_dir, or stop them first"
         )
     require_flushed(earlier, "data_dir and dump_dir")
-    if has_served := end(earlier):  # It may have deleted what the kept files still have.
+    if has_served := _was_changed(earlier):  # It may have deleted what the kept files still have.
         logger.warning("store.dropped folder=%s: the cache has run in %s since", kept, earlier)
-        end(kept)
+        if is_in_use(kept) or not all(map(remove_entries, kept.glob("life-*"))):
+            end(kept)
+    end(earlier)
     link.unlink(missing_ok=True)
     link.symlink_to(kept)
     return has_served
+
+
+def _was_changed(home: Path) -> bool:
+    try:
+        with closing(Life(home)) as life:
+            return bool(life.header.numbers[CHANGED])
+    except FileNotFoundError:
+        return any(home.glob("life-*/served"))
 
 
 def _join_stopped(
@@ -370,9 +392,11 @@ def _begin(home: Path, place: Place, prepare: Prepare, *, is_first: bool) -> Lif
         create_shards(folder)
         life.seats.enter()
         life.seats.sit()
-        prepare(life, is_first)
+        imported = prepare(life, is_first)
         (folder / "served").touch(0o600)
         draft.rename(home / "header")
+        for path in imported:  # A later store would bring back what this one deletes.
+            path.unlink(missing_ok=True)
     except BaseException:
         life.close()
         shutil.rmtree(folder, ignore_errors=True)

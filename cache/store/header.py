@@ -24,8 +24,8 @@ READ_MASK: Final = READ_SLOTS - 1
 STAMP_SHIFT: Final = 2
 """A spot's low bits choose its cell in `reads`, and four of those share a stamp."""
 
-LIFE, SEALED, SETTINGS = range(3)
-"""Indexes of `Header.numbers`."""
+LIFE, SEALED, SETTINGS, CHANGED = range(4)
+"""Indexes of `Header.numbers`. `CHANGED` is 1 once a caller has written or deleted."""
 ORIGIN, BORN_AT, USED_AT, LIFETIME = range(4)
 """Indexes of `Header.times`."""
 
@@ -123,11 +123,15 @@ class Header:
         """End the use of a generation. The next one begins as its copy."""
         self.retired[cell_of(shard, generation)] = generation
 
+    def replace_stamps(self) -> None:
+        """Make all processes forget the rows that they remember."""
+        self.stamps.cast("B")[:] = self.new_stamp().to_bytes(8) * len(self.stamps)
+
     def void(self, shard: int, generation: int) -> None:
         """Discard a generation, the copy that somebody may be making, and all that processes remember."""
         for one in (generation + 1, generation):
             self._voided[cell_of(shard, one)] = one
             self.retire(shard, one)
-        self.stamps.cast("B")[:] = self.new_stamp().to_bytes(8) * len(self.stamps)
+        self.replace_stamps()
         self.used[shard] = self.pinned[shard] = 0
         self.numbers[SETTINGS] = self.new_stamp()

@@ -83,12 +83,13 @@ class Records:
         query = "select count(*) from (select 1 from records where space = ? limit ?)"
         return int(self._run(query, (space, limit)).fetchall()[0][0])
 
-    def purge(self, now: float, limit: int) -> None:
-        """Remove up to `limit` records whose deadline has passed."""
-        self._run(
+    def purge(self, now: float, limit: int) -> int:
+        """Remove up to `limit` records whose deadline has passed, and return how many."""
+        cursor = self._run(
             "delete from records where rowid in (select rowid from records where deadline <= ? limit ?)",
             (now, limit),
         )
+        return int(cursor.connection.changes())
 
 
 def after_prefix(prefix: bytes) -> bytes:

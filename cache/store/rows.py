@@ -6,6 +6,7 @@ the map's change log, and end the right of a running load to store its result.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -36,6 +37,7 @@ CHANGES: Final = "changes:"
 
 CHANGES_MAX: Final = 4096
 CHANGES_BYTES_MAX: Final = 1 << 20
+"""The bounds of a log of changes or invalidations in one shard. A limit below 512 MiB has smaller ones."""
 FOLLOWER_CHECKS: Final = 256
 """Changes after which a writer checks whether anybody still follows them."""
 
@@ -221,6 +223,12 @@ class Rows:
         self.run("update maps set is_followed = 1 where number = ?", (self._map(name).number,))
         return self.logs.end(CHANGES + name) or self.logs.append(CHANGES + name, b"", now)
 
+    def note(self, log: str, message: bytes, now: float) -> bytes:
+        """Append to a log that has to stay small beside the entries, and return the message's place."""
+        limit = self.settings.limit
+        bounds = min(CHANGES_MAX, limit >> 17), min(CHANGES_BYTES_MAX, limit >> 9)
+        return self.logs.append(log, message, now, count_max=bounds[0], bytes_max=bounds[1])
+
     def _watch_maps(self) -> None:
         if not self.run("select 1 from watched").fetchall():
             self.run(WATCH_MAPS)
@@ -228,9 +236,10 @@ class Rows:
     def _log(self, of: _Map, kind: str, key: bytes, value: bytes, now: float) -> None:
         name, space = CHANGES + of.name, FOLLOWERS + of.name
         change = encode((kind, key, value))
-        place = self.logs.append(
-            name, change, now, count_max=CHANGES_MAX, bytes_max=CHANGES_BYTES_MAX
-        )
+        if len(change) > self.settings.limit >> 6:  # Its readers learn of a gap instead.
+            self.logs.drop(name)
+            change = b""
+        place = self.note(name, change, now)
         self.signal(part_of(of.name, self._shard))
         if number_of(place) % FOLLOWER_CHECKS == 0:
             for follower, holder in self.records.items(space, now):
@@ -347,6 +356,17 @@ class Rows:
         )
         if of.is_followed and has_changed:
             self._log(of, "updated", entry.key, entry.value, now)
+
+    def limit_idle_time(self, name: str, now: float) -> None:
+        """Let no entry of a map outlast an idle time that begins now."""
+        of = self._map(name)
+        self.run(
+            "update entries set expiry = coalesce(expiry, deadline), deadline = ?2, due = ?2"
+            f" where id >= ?1 and id < ?1 + {1 << MAP_SHIFT} and deadline > ?2",
+            (of.number << MAP_SHIFT, self._deadline(of, math.inf, now)),
+        )
+        if self._changes():
+            self._header.replace_stamps()
 
     def remove(self, at: At, now: float, kind: str = "removed") -> Entry | None:
         """Remove a key, and return its entry if it was present. `kind` is that of its event."""
@@ -501,7 +521,7 @@ class Rows:
 
         An overwrite leaves `due` behind its deadline, to spare the index. This catches up with it.
         """
-        self.records.purge(now, limit)
+        record_count = self.records.purge(now, limit)
         due = self._select("due <= ? order by due limit ?", (now, limit), with_values=False)
         expired: dict[int, list[Entry]] = {}
         for entry in due:
@@ -513,11 +533,12 @@ class Rows:
                 )
         for number, entries in expired.items():
             self.remove_each(self._map_by_number(number).name, entries, "expired", now)
-        return len(due) == limit
+        return limit in (len(due), record_count)
 
     def has_due(self, now: float) -> bool:
-        """Return whether `purge` would find an entry."""
-        return bool(self.run("select 1 from entries where due <= ? limit 1", (now,)).fetchall())
+        """Return whether `purge` would find an entry or a record."""
+        query = "select 1 from entries where due <= ?1 union all select 1 from records where deadline <= ?1"
+        return bool(self.run(f"{query} limit 1", (now,)).fetchall())
 
     def sample(self, name: str, share: float, limit: int) -> list[tuple[int, int, int, float]]:
         """Return the spot, version, bytes and deadline of entries, from a share of the way through a map."""

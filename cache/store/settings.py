@@ -31,6 +31,11 @@ class Statement(Struct, frozen=True):
         """Whether it has any setting."""
         return bool(self.limit or self.policies or self.backed)
 
+    @property
+    def has_max_idle(self) -> bool:
+        """Whether one of its policies has a `max_idle`."""
+        return any(policy.get("max_idle") for policy in self.policies.values())
+
 
 class Settings:
     """The settings that are in force, as this process last read them."""
@@ -72,14 +77,15 @@ class Settings:
         )
 
     def adopt(self, statements: Iterable[Statement], backed: Iterable[str]) -> None:
-        """Put the newest statement of each setting in force."""
-        limit = None
+        """Put the newest statement of each setting in force. A database counts while any process has it."""
+        limit, with_database = None, set(backed)
         stated: dict[str, dict[str, Any]] = {}
         for statement in sorted(statements, key=lambda one: one.made_at):
             limit = statement.limit or limit
             stated |= statement.policies
+            with_database |= {name for name, writes in statement.backed.items() if writes}
         policies = Policies({name: MapPolicy(**fields) for name, fields in stated.items()})
-        self.stated_limit, self.backed, self.rules = limit, frozenset(backed), policies.of
+        self.stated_limit, self.backed, self.rules = limit, frozenset(with_database), policies.of
         self.has_rules = any(one.get("max_idle") or one.get("max_bytes") for one in stated.values())
         self.has_bounds = any(
             one.get("max_bytes") or one.get("max_entries") for one in stated.values()

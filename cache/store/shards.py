@@ -77,6 +77,12 @@ class ShardFile:
         head = os.pread(self._index, 48, 0)
         return int.from_bytes(head[16:20], sys.byteorder), head[32:40]
 
+    def has_queued_writes(self) -> bool:
+        """Return whether the file has a write for a database. No other record is ever due."""
+        return bool(
+            self.connection.execute("select 1 from records where due is not null limit 1").get
+        )
+
     def log_bytes(self) -> int:
         """Return the size of the write-ahead log."""
         with suppress(FileNotFoundError):
@@ -105,12 +111,23 @@ def create_shards(life: Path) -> None:
 
 
 def has_queued_writes(life: Path) -> bool:
-    """Return whether a file has a write for a database. No other record is ever due."""
+    """Return whether a file has a write for a database."""
     for folder in life.glob("*.[0-9]*"):
         with suppress(DamagedError, apsw.Error), closing(ShardFile(folder)) as file:
-            if file.connection.execute("select 1 from records where due is not null limit 1").get:
+            if file.has_queued_writes():
                 return True
     return False
+
+
+def remove_entries(life: Path) -> bool:
+    """Empty the maps of a store that nobody has open, and keep its records. Return False if that fails."""
+    try:
+        for folder in life.glob("*.[0-9]*"):
+            with closing(ShardFile(folder)) as file:
+                file.connection.execute("delete from terms; delete from entries")
+    except (DamagedError, apsw.Error):
+        return False
+    return True
 
 
 def current_generation(life: Path, shard: int, header: Header, *, is_patient: bool) -> int:
@@ -174,16 +191,22 @@ def _create(folder: Path, source: Path | None) -> None:
     folder.mkdir(0o700, exist_ok=True)
     (folder / FILE).touch(0o600)  # SQLite gives the other files the same mode.
     if source is not None:
-        with (
-            closing(ShardFile(source)) as old,
-            closing(apsw.Connection(str(folder / FILE))) as new,
-        ):
-            new.execute("pragma synchronous = off; pragma journal_mode = off").fetchall()
-            with new.backup("main", old.connection, "main") as backup:
-                backup.step()
+        _copy(source, folder)
     with closing(_connect(folder / FILE)) as connection:
         connection.execute(SCHEMA if source is None else "").fetchall()
         connection.execute("pragma journal_mode = wal; select count(*) from maps").fetchall()
+
+
+def _copy(source: Path, folder: Path) -> None:
+    try:
+        with closing(ShardFile(source)) as old, closing(apsw.Connection(str(folder / FILE))) as new:
+            new.execute("pragma synchronous = off; pragma journal_mode = off").fetchall()
+            with new.backup("main", old.connection, "main") as backup:
+                backup.step()
+    except (apsw.BusyError, apsw.ProtocolError):
+        # The stopped process keeps out readers, and so all writers. The files are as after a crash.
+        for name in (FILE, f"{FILE}-wal"):
+            shutil.copy(source / name, folder / name)
 
 
 def _connect(path: Path) -> apsw.Connection:

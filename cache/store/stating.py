@@ -34,16 +34,12 @@ class ReadSettings(Operation[tuple[dict[int, list[Statement]], dict[str, float]]
         )
 
 
-class State(Operation[None], frozen=True):
-    """Replaces the statements of the calling process, and removes those of the dead."""
+class NoteDatabases(Operation[None], frozen=True):
+    """Records which maps write to a database."""
 
     statements: list[Statement]
 
     def apply(self, rows: Rows, now: float) -> None:
-        for holder, _ in rows.records.items(STATEMENTS, now):
-            if not rows.is_alive(int(holder)):
-                rows.records.remove(STATEMENTS, holder)
-        rows.records.put(STATEMENTS, b"%d" % rows.caller, encode(self.statements))
         for statement in self.statements:
             for name, is_backed in statement.backed.items():
                 # The sign says whether the map is backed. A worker of an older deploy cannot undo a change.
@@ -51,3 +47,23 @@ class State(Operation[None], frozen=True):
                 if earlier is None or abs(decode(earlier)) <= statement.made_at:
                     said = math.copysign(statement.made_at, 1 if is_backed else -1)
                     rows.records.put(BACKED, name.encode(), encode(said))
+
+
+class State(NoteDatabases, frozen=True):
+    """Also replaces the statements of the calling process, and removes those of the dead."""
+
+    def apply(self, rows: Rows, now: float) -> None:
+        for holder, _ in rows.records.items(STATEMENTS, now):
+            if not rows.is_alive(int(holder)):
+                rows.records.remove(STATEMENTS, holder)
+        rows.records.put(STATEMENTS, b"%d" % rows.caller, encode(self.statements))
+        super().apply(rows, now)
+
+
+class LimitIdleTimes(Operation[None], frozen=True):
+    """Applies the `max_idle` of each map to the entries that a shard has already."""
+
+    def apply(self, rows: Rows, now: float) -> None:
+        for name in filter(None, rows.totals()):
+            if rows.settings.rules(name).max_idle < math.inf:
+                rows.limit_idle_time(name, now)

@@ -8,7 +8,8 @@ import math
 import os
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
@@ -32,11 +33,11 @@ from cache.store.addresses import At, locate, parts
 from cache.store.counts import AddCalls, Tally
 from cache.store.files import Files, Remembered
 from cache.store.folder import Life, Place, join
-from cache.store.header import BORN_AT, LIFETIME, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
+from cache.store.header import BORN_AT, CHANGED, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
 from cache.store.operation import Operation
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
-from cache.store.stating import AT, ReadSettings, State
+from cache.store.stating import AT, LimitIdleTimes, ReadSettings, State
 from cache.threads import singleton
 
 R = TypeVar("R")
@@ -59,10 +60,13 @@ LIMIT_MIN: Final = 1 << 20
 COUNT_SHARDS: Final = 3
 """Shards to which a process offers its counts in turn, so that it need not wait for a lock."""
 
+_joining: Final[dict[int, threading.Lock]] = {}
+"""By process id, because a child may inherit a held lock."""
+
 _FORGOTTEN: Final[Remembered] = 0, 0, -math.inf, None
 
-Prepare = Callable[[Files, bool], None]
-"""Called before the first process uses the files, and told whether the store has never served."""
+Prepare = Callable[[Files, bool], list[Path]]
+"""See `folder.Prepare`."""
 
 
 class User(Protocol):
@@ -93,7 +97,7 @@ class Store:
         self._prepare = prepare
         self._monotonic = clock.monotonic
         self._thread = _Thread()
-        self._opening = threading.Lock()
+        self._opening = threading.RLock()
         """Guards `files` and all fields below."""
         self.files = Files(None, clock.monotonic, clock.wall() - clock.monotonic())
         self.files.is_closed = place is not None
@@ -101,7 +105,9 @@ class Store:
         self._settings_seen = -1
         self._review_at = -math.inf
         self._default_limit = 0
-        self._held: list[threading.Lock] = []
+        self._unlimited: list[At] = []
+        """The shards whose entries may be older than a `max_idle` that this process has brought."""
+        self._held: list[threading.RLock] = []
         watch(self, Store._after_fork, before=Store._before_fork, in_parent=Store._after_fork)
 
     @staticmethod
@@ -115,13 +121,20 @@ class Store:
         self.notice_fork()
         with self._opening:
             if place is not None and self.place is not None:
-                is_open_to_change = not self._users or self.place.is_visit
-                if is_open_to_change or place.kept is not None or place.lifetime is None:
-                    if place != self.place:  # The next call checks the new settings.
-                        self._close_files()
-                    self.place = place
+                if not self._users or self.place.is_visit or place.kept or place.states_lifetime:
+                    self._move(
+                        replace(place, kept=place.kept or self.place.kept) if self._users else place
+                    )
             self._users[user] = statement
             self._settings_seen, self.files.trusted_until = -1, -math.inf
+
+    def _move(self, place: Place) -> None:
+        """Take new settings. Files that meet them stay open, because they carry this process's locks."""
+        self.place, life = place, self.files.life
+        if life is not None and not self.files.is_closed and place.accepts(life.home):
+            life.state_lifetime(place)
+        else:
+            self._close_files()
 
     def leave(self, user: User) -> None:
         """Withdraw a user's settings, and close the files after the last user."""
@@ -173,6 +186,8 @@ class Store:
                 files = self._check()
             if operation.is_edit and operation.at[0] in files.settings.backed:
                 raise _without_store(operation.at[0])
+            if operation.writes and not files.header.numbers[CHANGED]:
+                files.header.numbers[CHANGED] = 1
             return files.run(operation)
         finally:
             thread.is_inside = False
@@ -254,7 +269,9 @@ class Store:
                 files.is_closed or files.life is None or not files.life.is_current()
             ):
                 self._close_files()
-                files = self._open(self.place)
+                # A join looks into the stores beside it, which would end another thread's locks there.
+                with _joining.setdefault(os.getpid(), threading.Lock()):
+                    files = self._open(self.place)
             times, now = files.header.times, moment + files.settings.origin
             if files.life is not None and now < times[BORN_AT] + TRUST_SECONDS:
                 raise BusyError("the store has just begun")
@@ -264,6 +281,10 @@ class Store:
                 self._review(files)
                 self._publish(*self._users)
                 self._review_at = moment + REVIEW_SECONDS
+            while self._unlimited:
+                with suppress(OverloadedError):  # Reads and deletes must work on a full disk.
+                    files.run(LimitIdleTimes(self._unlimited[-1]))
+                self._unlimited.pop()
             files.trusted_until = moment + TRUST_SECONDS
             return files
 
@@ -308,22 +329,19 @@ class Store:
                 ) from error
             kind = UnavailableError if error.errno in (errno.EMFILE, errno.ENFILE) else ConfigError
             raise kind(f"the cache's folder cannot be used: {error}") from error
-        if place.states_lifetime and not place.is_visit:
-            life.header.times[LIFETIME] = place.lifetime or 0.0
+        life.state_lifetime(place)
         atexit.unregister(self._close_at_exit)
         atexit.register(self._close_at_exit)
         self.files = Files(life, self._monotonic, life.origin)
         self._settings_seen = -1
         return self.files
 
-    def _prepare_life(self, life: Life, is_first: bool) -> None:
-        if self._prepare is not None:
-            files = Files(life, self._monotonic, life.origin)
-            try:
-                self._review(files)
-                self._prepare(files, is_first)
-            finally:
-                files.close()
+    def _prepare_life(self, life: Life, is_first: bool) -> list[Path]:
+        if self._prepare is None:
+            return []
+        with closing(Files(life, self._monotonic, life.origin)) as files:
+            self._review(files)
+            return self._prepare(files, is_first)
 
     def _review(self, files: Files) -> None:
         header, settings = files.header, files.settings
@@ -333,6 +351,9 @@ class Store:
         )
         stated, backed = files.run(ReadSettings(AT))
         if stated.get(files.holder, []) != own:
+            known = [one.policies for of_process in stated.values() for one in of_process]
+            if any(one.has_max_idle and one.policies not in known for one in own):
+                self._unlimited = parts("")
             with suppress(OverloadedError):  # Reads and deletes must work on a full disk.
                 files.run(State(AT, own))
                 seen = header.numbers[SETTINGS] = header.new_stamp()
@@ -412,7 +433,7 @@ def _inherited() -> list[Files]:
     return []
 
 
-def _is_released(lock: threading.Lock) -> bool:
+def _is_released(lock: threading.RLock) -> bool:
     if is_released := lock.acquire(timeout=1.0):
         lock.release()
     return is_released

@@ -16,6 +16,8 @@ from cache.store.files import Files
 from cache.store.operation import Operation
 from cache.store.records import PLACE
 from cache.store.rows import Rows
+from cache.store.settings import Statement
+from cache.store.stating import AT, NoteDatabases
 from cache.upgrades.dumps import (
     Stored,
     StoredEntry,
@@ -64,8 +66,8 @@ class Import(Operation[None], frozen=True):
 
 def take_over(
     files: Files, app: str, directory: Path | None, kept: Path | None, lifetime: float | None
-) -> None:
-    """Import an application's dumps unless `lifetime` is None, and remove them.
+) -> list[Path]:
+    """Import an application's dumps and return them, or remove them unread if `lifetime` is None.
 
     Raises:
         ConfigError: workers of the older engine are running.
@@ -77,32 +79,35 @@ def take_over(
             " them first"
         )
     if not (paths := find_dumps(app, directory, kept)):
-        return
-    if lifetime is None:
-        logger.warning(
-            "dumps.ignored app=%s: removed unread, because the cache has served since", app
-        )
-    else:
+        return []
+    if lifetime is not None:
         logger.info("dumps.loaded app=%s items=%d", app, _import(files, paths, lifetime))
-    for path in paths:  # A later store would bring back what this one deletes.
+        return paths
+    logger.warning("dumps.ignored app=%s: removed unread, because the cache has served since", app)
+    for path in paths:
         path.unlink(missing_ok=True)
+    return []
 
 
 def _import(files: Files, paths: list[Path], lifetime: float) -> int:
     version, count = last_version(paths), 0
     for part in parts(""):
         files.run(Import(part, [], version))
+    backed: dict[str, bool] = {}
     batches: dict[int, list[tuple[At, Stored]]] = {}
     for item in read_dumps(
         paths, lifetime, max_idle=lambda name: files.settings.rules(name).max_idle
     ):
         at, count = _address_of(item), count + 1
+        if isinstance(item, StoredWrite):
+            backed[item.map] = True
         batch = batches.setdefault(at[2] >> SHARD_SHIFT, [])
         batch.append((at, item))
         if len(batch) == BATCH:
             files.run(Import(at, batches.pop(at[2] >> SHARD_SHIFT)))
     for batch in batches.values():
         files.run(Import(batch[0][0], batch))
+    files.run(NoteDatabases(AT, [Statement(1.0, backed=backed)]))  # Any process is newer.
     return count
 
 

@@ -232,6 +232,13 @@ async def test_queued_writes_reach_the_database(tmp_path: Path, one_host: dict[s
     assert {key: one_host["behind"][key] for key in table.rows} == table.versions
 
 
+@pytest.mark.usefixtures("one_host")
+async def test_a_script_cannot_write_past_an_imported_queue(tmp_path: Path) -> None:
+    async with siblings(tmp_path) as shop:
+        with pytest.raises(cache.ConfigError, match="writes to a database"):
+            await shop.node.map("behind").set("queued", 77)
+
+
 async def test_an_unfinished_write_reaches_the_database(
     tmp_path: Path, one_host: dict[str, Any]
 ) -> None:

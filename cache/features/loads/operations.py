@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cache.store.addresses import At
 from cache.store.operation import Operation
-from cache.store.rows import LOADS, Rows
+from cache.store.rows import CHANGES_MAX, LOADS, Rows
 
 LEASE: Final = 30.0
 """Seconds for which others wait for a load of a live process. Then one of them loads, too."""
@@ -28,8 +28,7 @@ OUTCOME_SECONDS: Final = 5.0
 """The space and the lifetime of errors and unstored values, which waiting processes fetch."""
 
 INVALIDATIONS: Final = "invalidations:"
-INVALIDATIONS_MAX: Final = 4096
-"""The log of invalidated tags, and its length. A load that outlasts more is not stored."""
+"""The log of invalidated tags. A load that outlasts its length is not stored."""
 
 
 class Load(Struct, frozen=True, array_like=True):
@@ -130,7 +129,7 @@ class BeginOwnLoad(BeginLoad, frozen=True):
 
 
 class EndLoad(Operation[bool], frozen=True):
-    """Stores a loaded value if the load still may. Returns False if one of its tags was invalidated."""
+    """Stores a loaded value if the load still may. Returns False if a tag may have been invalidated."""
 
     right: int
     attempt: int
@@ -144,7 +143,7 @@ class EndLoad(Operation[bool], frozen=True):
         name, load = self.at[0], _running(rows, self.at, now)
         rows.signal(self.at)
         if load is None or self.right not in (0, load.right):
-            return True
+            return not self.tags  # Nothing shows any more whether they were invalidated.
         is_current = not _is_invalidated(rows, name, load, self.tags)
         if is_current and self.stores and self.value is not None:
             rows.put(self.at, self.value, rows.expiry(name, self.ttl, now), self.tags, now)
@@ -164,7 +163,9 @@ class EndLoad(Operation[bool], frozen=True):
 def note_invalidation(rows: Rows, name: str, tags: Iterable[str], now: float) -> None:
     """Keep the running loads of a map from storing values with one of `tags`."""
     if rows.records.count(LOADS + name, 1):
-        rows.logs.append(INVALIDATIONS + name, encode(list(tags)), now, count_max=INVALIDATIONS_MAX)
+        rows.note(INVALIDATIONS + name, encode(list(tags)), now)
+    else:
+        rows.logs.drop(INVALIDATIONS + name)
 
 
 def _running(rows: Rows, at: At, now: float) -> Load | None:
@@ -174,7 +175,7 @@ def _running(rows: Rows, at: At, now: float) -> Load | None:
 
 def _is_invalidated(rows: Rows, name: str, load: Load, tags: tuple[str, ...]) -> bool:
     after = load.invalidations
-    while tags and (messages := rows.logs.read(INVALIDATIONS + name, after, INVALIDATIONS_MAX)):
+    while tags and (messages := rows.logs.read(INVALIDATIONS + name, after, CHANGES_MAX)):
         if any(one.missed != 0 or not set(tags).isdisjoint(_tags(one.value)) for one in messages):
             return True
         after = messages[-1].place

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import os
+import time
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from contextvars import Context
 from typing import Any, Final, TypeVar
 
-from cache.asyncio_cleanup import mark_retrieved, shielded
 from cache.codec import decode_key
 from cache.errors import IndeterminateError, OperationTimeoutError, StoreError, WrongLoopError
 from cache.features.drivers import Tasks, is_blocking
@@ -21,6 +22,9 @@ from cache.values import ValueCodec
 
 R = TypeVar("R")
 
+LOOP_CHECK: Final = 0.1
+"""Seconds between two checks whether the loop of a call still runs."""
+
 ABANDONED_MAX: Final = 64
 """Calls that may ignore their cancellation, before further ones are refused."""
 
@@ -28,7 +32,8 @@ ABANDONED_MAX: Final = 64
 class Home:
     """The event loop on which a cache calls its stores, because their connections belong to one loop.
 
-    It is the loop of the first async caller. Blocking callers without one get `background()`.
+    It is the loop of the first async caller. Blocking callers without one get `background()`. So do all
+    callers once a loop has ended during the call of another thread, as loops of single requests do.
     """
 
     def __init__(
@@ -39,6 +44,7 @@ class Home:
     ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
+        self._has_cut_a_call = False
         self._tasks = tasks
         self._background = background
         self._on_move = on_move
@@ -51,14 +57,23 @@ class Home:
     async def settle(self) -> asyncio.AbstractEventLoop:
         """Choose the loop unless one runs, and start `on_move` there."""
         if not self.is_running:
-            loop = self._background() if await is_blocking() else asyncio.get_running_loop()
+            is_own = not (await is_blocking() or self._has_cut_a_call)
+            loop = asyncio.get_running_loop() if is_own else self._background()
             if not self.is_running:
                 self.loop, self._pid = loop, os.getpid()
-                loop.call_soon_threadsafe(
-                    lambda: self._tasks.spawn(self._on_move(), "cache.flush"), context=Context()
-                )
+                if is_own:  # The task must begin before a short `asyncio.run` ends.
+                    self._move()
+                else:
+                    loop.call_soon_threadsafe(self._move)
         assert self.loop is not None, "it runs"
         return self.loop
+
+    def _move(self) -> None:
+        self._tasks.spawn(self._on_move(), "cache.flush", Context())
+
+    def forget(self) -> None:
+        """Let the next caller choose the loop."""
+        self.loop, self._has_cut_a_call = None, False
 
     async def check(self) -> None:
         """Raise `WrongLoopError` if the caller blocks the loop."""
@@ -71,29 +86,31 @@ class Home:
     async def run(self, work: Callable[[], Coroutine[Any, Any, R]], timeout: float) -> R:
         """Run a coroutine on the loop. A cancellation of the caller does not end it."""
         await self.check()
-        outcome: concurrent.futures.Future[R] = concurrent.futures.Future()
-
-        def report(task: asyncio.Task[R]) -> None:
-            if task.cancelled():
-                outcome.set_exception(
-                    IndeterminateError("the cache was closed during a call of its store")
-                )
-            elif (error := task.exception()) is not None:
-                outcome.set_exception(error)
-            else:
-                outcome.set_result(task.result())
+        loop, deadline = await self.settle(), time.monotonic() + timeout
+        outcome: concurrent.futures.Future[asyncio.Task[R]] = concurrent.futures.Future()
 
         def start() -> None:
-            self._tasks.spawn(work(), "cache.store").add_done_callback(report)
+            if outcome.set_running_or_notify_cancel():
+                self._tasks.spawn(work(), "cache.store").add_done_callback(outcome.set_result)
 
-        (await self.settle()).call_soon_threadsafe(start, context=Context())
-        if await is_blocking():
-            if not concurrent.futures.wait([outcome], timeout).done:
+        with suppress(RuntimeError):  # The loop has closed.
+            loop.call_soon_threadsafe(start, context=Context())
+        waited = None if await is_blocking() else asyncio.wrap_future(outcome)
+        while not outcome.done() and loop.is_running():
+            if time.monotonic() > deadline:
                 raise OperationTimeoutError("the event loop of the map's store does not respond")
-            return outcome.result()
-        waited = asyncio.wrap_future(outcome)
-        waited.add_done_callback(mark_retrieved)
-        return await shielded(waited)
+            if waited is None:
+                concurrent.futures.wait([outcome], LOOP_CHECK)
+            else:
+                await asyncio.wait([waited], timeout=LOOP_CHECK)
+        if outcome.done() and not outcome.result().cancelled():
+            return outcome.result().result()
+        self._has_cut_a_call = self.loop is not None
+        if outcome.cancel():
+            return await self.run(work, timeout)
+        raise IndeterminateError(
+            "the cache, or the event loop of its store, closed during the call"
+        )
 
 
 class Calls:

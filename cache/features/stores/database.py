@@ -134,6 +134,8 @@ class Database:
                     staged = await self._stage(edit, deadline)
                 except CacheError as error:
                     outcomes[edit.at] = error
+                    if edit.removes and not self.config.write:  # It works on a full disk, too.
+                        outcomes[edit.at] = await self._backend.run(edit)
                     continue
                 outcomes[edit.at] = staged.result
                 if staged.pending is not None:

@@ -22,6 +22,7 @@ from cache.features.entries.operations import Put
 from cache.store.addresses import At
 from cache.store.operation import Operation
 from cache.store.rows import Entry, Rows
+from cache.store.terms import tag_term
 
 PENDING: Final = "pending:"
 
@@ -89,8 +90,9 @@ def _change(rows: Rows, at: At, pending: Pending, now: float) -> None:
 class _Draft:
     """Stands in for `Rows`, and keeps the change that an edit makes."""
 
-    def __init__(self, rows: Rows, now: float) -> None:
-        self.get, self.use, self.expiry, self.touch = rows.get, rows.use, rows.expiry, rows.touch
+    def __init__(self, rows: Rows, now: float, loaded: Entry | None) -> None:
+        self.use, self.expiry, self.touch = rows.use, rows.expiry, rows.touch
+        self.get = rows.get if loaded is None else lambda *_: loaded
         self._version = rows.new_version(now)
         self.change: Pending | None = None
 
@@ -141,16 +143,20 @@ class Stage(Operation[Staged], frozen=True):
             return Staged("wait")
         if pending is None and not self.has_room:
             return Staged("wait")
+        loaded = None
         if self.reads and not isinstance(self.edit, Put) and rows.get(at, now) is None:
             if pending is not None and pending.value is not None:
                 rows.put(at, pending.value, now + QUEUED_TTL, pending.tags, now)
             elif is_claimed and self.row is not None:
-                self.row.apply(rows, now)
+                # The cache does not keep it, because an invalidation may have come during its load.
+                row, end = self.row, rows.expiry(at[0], self.row.ttl, now)
+                terms = encode(list(map(tag_term, row.tags)))
+                loaded = Entry(0, at[1], row.value, end, end, self.claim, terms)
             elif pending is None and not is_claimed:
                 claim = _hold(rows, Pending("claimed", rows.new_version(now)), self.lease, now)
                 write_pending(rows, at, claim)
                 return Staged("load", pending=claim)
-        draft = _Draft(rows, now)
+        draft = _Draft(rows, now, loaded)
         result = self.edit.apply(cast(Rows, draft), now)
         if (change := draft.change) is None:
             return Staged("done", result)

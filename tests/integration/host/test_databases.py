@@ -2,14 +2,16 @@
 
 import asyncio
 import os
+import shutil
 import signal
 import sqlite3
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 
 import pytest
 
 import cache
-from cache import ConfigError, OverloadedError, StoreError, SyncCache
+from cache import ConfigError, IndeterminateError, OverloadedError, StoreError, SyncCache
 from cache.cluster import MapStore, StoreConfig
 from tests.integration.host.test_node import with_peers
 from tests.integration.host.workers import until
@@ -117,7 +119,7 @@ def test_queued_writes_outlast_the_kill_of_their_process(start, table):
     worker.set_many({f"key{number}": number for number in range(100)})
     worker.kill()
 
-    start(**backed(table, "behind")).start()
+    assert 1 == start(**backed(table, "behind")).get("key1")
 
     until(lambda: table.rows == {f"key{number}": number for number in range(100)})
 
@@ -135,6 +137,71 @@ async def test_a_move_is_refused_until_the_queue_is_flushed(start, url, table, t
 
     async with with_peers(url):
         assert {"key": 1} == table.rows
+
+
+@pytest.mark.parametrize(("call", "expected"), [("get", {"plain": 1}), ("delete", {})])
+def test_a_script_before_the_workers_of_a_reboot_loses_no_queued_write(
+    start, url, table, folder, tmp_path, call, expected
+):
+    kept = f"&data_dir={tmp_path}/data"
+    plain = url.replace("/shop?", "/shop/plain?")
+    workers = [
+        start(kept, **backed(Table(table.path, is_down=True), "behind")),
+        start(kept, url=plain),
+    ]
+    for worker, key in zip(workers, ("queued", "plain"), strict=True):
+        worker.set(key, 1)
+        worker.kill()
+    shutil.rmtree(next(folder.iterdir()))  # A reboot empties the folder in memory.
+
+    getattr(start(url=plain), call)("plain")
+
+    start(kept, **backed(table, "behind")).start()
+    until(lambda: table.rows == {"queued": 1})
+    assert expected == start(url=plain).get_many(["plain"])
+
+
+def test_a_loop_that_ends_flushes_the_queue(url, table):
+    shop = cache.open(url, **backed(table, "behind"))
+
+    for number in range(3):
+        asyncio.run(shop.set(number, number))
+        assert number == table.rows[number]
+    asyncio.run(shop.close())
+
+
+def write_from_short_loops(shop):
+    def write(key):
+        with suppress(IndeterminateError):
+            asyncio.run(shop.cache.set(key, key))
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(write, range(100)))
+
+
+def test_threads_whose_loops_end_with_each_call_all_finish(start, table):
+    worker = start(**backed(table))
+
+    worker.run(write_from_short_loops)
+
+    assert len(table.rows) > 80
+
+
+async def test_a_row_that_changes_while_a_write_loads_it_is_not_cached(url, tmp_path):
+    class Changing(Table):
+        async def load(self, key):
+            row = await super().load(key)
+            if row == "old":
+                self.query("update rows set value = 'new'")
+                await shop.clear()
+            return row
+
+    table = Changing(tmp_path / "rows.db")
+    table.query("insert into rows values ('key', 'old')")
+
+    async with cache.open(url, **backed(table)) as shop:
+        assert not await shop.add("key", "added")
+        assert "new" == await shop.get("key")
 
 
 def test_the_cache_learns_of_a_write_whose_process_died_in_the_database(start, table):
@@ -184,8 +251,13 @@ def test_a_process_that_only_reads_the_database_lifts_no_guard(start, table):
 
 
 def test_a_process_can_say_that_a_map_has_no_database_any_more(start, table):
-    start(**backed(table)).set("key", 1)
+    worker = start(**backed(table))
+    worker.set("key", 1)
     start(stores={"shop": None}).start()
+    with pytest.raises(ConfigError, match="writes to a database"):
+        start().set("key", 2)
+
+    worker.kill()
 
     assert start().set("key", 2)
     assert {"key": 1} == table.rows

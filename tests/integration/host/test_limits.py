@@ -70,6 +70,33 @@ def test_expired_entries_give_their_memory_to_later_ones(url, folder):
         assert 0 == shop.size()
 
 
+def lapse_locks(shop):
+    for number in range(12_000):
+        shop.lock(f"job:{number}", lease=0.1, renew=False).acquire()
+
+
+def invalidate_beside_loads(shop, depth=0):
+    if depth < 40:
+        return shop.get_or_set(f"load:{depth}", lambda: invalidate_beside_loads(shop, depth + 1))
+    return [shop.invalidate_tags(f"{number:0200}") for number in range(600)]
+
+
+def write_beside_a_reader(shop):
+    with shop.events():
+        for number in range(400):
+            shop.set(f"page:{number % 40}", bytes(10_000))
+
+
+@pytest.mark.parametrize("work", [lapse_locks, invalidate_beside_loads, write_beside_a_reader])
+def test_the_records_of_features_leave_the_limit_to_the_entries(url, work):
+    items = {f"key:{number}": number for number in range(3000)}
+
+    with SyncCache.open(f"{url}{LIMIT}2MiB") as shop:
+        work(shop)
+
+        until(lambda: shop.set_many(items) or shop.get_many(items) == items)
+
+
 def fill(shop):
     for number in range(1500):
         shop.set(f"page:{number}", bytes(10_000))
@@ -120,6 +147,17 @@ def test_max_idle_keeps_only_what_is_read(url):
         until(lambda: shop.get("read") != 1 or time.monotonic() > ends_at)
 
         assert {"read": 1} == shop.get_many(["read", "unread"])
+
+
+def test_a_new_max_idle_applies_to_existing_entries(start):
+    old = start()
+    old.set("session", 1)
+    assert 1 == old.get("session")
+
+    start(maps={"shop": MapPolicy(max_idle=1)}).start()
+
+    until(lambda: old.size() == 0)
+    assert old.get("session") is None
 
 
 async def test_a_burst_of_loads_stores_every_result(url):

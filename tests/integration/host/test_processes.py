@@ -1,6 +1,8 @@
 """No process matters: any of them may be killed, paused, busy, forked or interrupted."""
 
+import asyncio
 import ctypes
+import fcntl
 import itertools
 import mmap
 import os
@@ -9,12 +11,15 @@ import secrets
 import shutil
 import signal
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from cache import CacheError, SyncCache, UnavailableError
+import cache
+from cache import CacheError, Loaded, SyncCache, UnavailableError
 from cache.codec import encode_key, encode_value
 from cache.features.loads import operations
 from cache.store.addresses import locate
@@ -190,6 +195,80 @@ def test_a_process_that_is_paused_inside_a_read_lets_no_file_grow_for_ever(start
     until(lambda: largest_file_after_a_write() > 10 << 20)
     until(lambda: largest_file_after_a_write() < 2 << 20)
     assert ENTRIES == shop.get_many(ENTRIES)
+
+
+def begin_to_open(_, folder):
+    """Take the lock that SQLite's first opener holds while it rebuilds a file's index."""
+    fcntl.lockf(os.open(next(folder.glob("*/*/3.1/*-shm")), os.O_RDWR), fcntl.LOCK_EX, 1, 128)
+
+
+def test_the_others_go_on_past_a_process_that_is_paused_while_it_opens_a_file(start, folder):
+    writer = start()
+    writer.set_many(ENTRIES)
+    writer.kill()
+    start().run(begin_to_open, folder)
+
+    assert ENTRIES == start().get_many(list(ENTRIES))
+
+
+def add_in_vain(shop, board, own):
+    counts = numbers(board)
+    while True:
+        counts[own] += not shop.add("session:1", 0)
+
+
+def test_writers_that_change_nothing_are_not_taken_for_paused(start, shop, board, folder):
+    shop.set_many(ENTRIES)
+    for own in range(3):
+        start().begin(add_in_vain, board, own)
+    until(lambda: min(numbers(board)[:3]))
+    ends_at = time.monotonic() + 3
+    until(lambda: time.monotonic() > ends_at)
+
+    assert {"1"} == {path.name.partition(".")[2] for path in folder.glob("*/life-*/*.*")}
+
+
+def is_locked(shop, key):
+    return shop.lock(key).locked()
+
+
+def test_a_second_handle_with_other_settings_leaves_the_locks_held(start, url, tmp_path):
+    query = f"&data_dir={tmp_path}/data"
+    other = start(query)
+    other.start()
+
+    second = SyncCache.open(f"{url}{query}&dump_lifetime=1h")
+    with SyncCache.open(url) as shop, shop.lock("ranking"), second:
+        assert other.run(is_locked, "ranking")
+
+
+def test_threads_that_open_two_caches_together_keep_their_locks(start, url):
+    other = start()
+    other.start()
+
+    for number in range(12):
+        caches = [SyncCache.open(one) for one in (url, url.replace("/shop?", f"/new{number}?"))]
+        with ThreadPoolExecutor(2) as threads:
+            list(threads.map(SyncCache.start, caches))
+        with caches[0] as shop, caches[1], shop.lock("ranking"):
+            assert other.run(is_locked, "ranking")
+
+
+def fork_under_signals(shop):
+    def handle(*_):
+        with suppress(UnavailableError):
+            shop.incr("handled")
+
+    shop.start()
+    signal.signal(signal.SIGCHLD, handle)
+    for _ in range(200):
+        if os.fork() == 0:
+            os._exit(0)
+    return shop.get("handled")
+
+
+def test_a_signal_handler_may_call_the_cache_during_a_fork(start):
+    assert start().run(fork_under_signals) > 0
 
 
 def count_in_children(shop, has_hooks):
@@ -414,3 +493,26 @@ def test_an_invalidation_during_a_load_keeps_its_result_out(start, shop, call, a
 
     assert "old" == shop.get_or_set("price", factory, tags=["apple"])
     assert shop.get("price") is None
+
+
+async def test_a_caller_gets_no_value_that_was_invalidated_before_its_call(url):
+    rows, has_read, may_end = ["old"], asyncio.Event(), asyncio.Event()
+
+    async def factory():
+        row = rows[-1]
+        has_read.set()
+        await may_end.wait()
+        return Loaded(row, tags=["apple"])
+
+    async with cache.open(url) as shop, asyncio.TaskGroup() as calls:
+        calls.create_task(shop.get_or_set("price", factory))
+        await has_read.wait()
+        rows.append("new")
+        await shop.invalidate_tags("apple")
+        later = calls.create_task(shop.get_or_set("price", factory))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        await shop.delete("price")
+        may_end.set()
+
+    assert "new" == later.result()
