@@ -216,6 +216,11 @@ tasks:
     deps: [bench-setup]
     cmds: ["{{.PYTHON}} benchmarks/bench_compare.py {{.CLI_ARGS}}"]
 
+  bench-host:
+    desc: The store of one host against redis-py
+    deps: [bench-setup]
+    cmds: ["{{.PYTHON}} benchmarks/bench_host.py {{.CLI_ARGS}}"]
+
   bench-map:
     desc: Operations of a map against Redis, call by call
     deps: [bench-setup]
