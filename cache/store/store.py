@@ -121,10 +121,10 @@ class Store:
         self.notice_fork()
         with self._opening:
             if place is not None and self.place is not None:
-                if not self._users or self.place.is_visit or place.kept or place.states_lifetime:
-                    self._move(
-                        replace(place, kept=place.kept or self.place.kept) if self._users else place
-                    )
+                if not self._users or self.place.is_visit:
+                    self._move(place)
+                elif (place.kept or place.states_lifetime) and not place.is_visit:
+                    self._move(replace(place, kept=place.kept or self.place.kept))
             self._users[user] = statement
             self._settings_seen, self.files.trusted_until = -1, -math.inf
 

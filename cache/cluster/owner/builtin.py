@@ -9,8 +9,9 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from cache.cluster.owner.processors import MutableEntry, Processor
-from cache.codec import decode_counter, decode_value, encode_value, untagged
+from cache.codec import decode_counter, decode_value, untagged
 from cache.errors import CodecError, ConfigError, RemoteProtocolError, WrongTypeError
+from cache.features.entries.operations import is_same_value
 from cache.sliding_window import COUNT_HIT, slide
 
 SET: Final = "cache.set"
@@ -135,26 +136,9 @@ def is_same(raw: bytes, expected: bytes) -> bool:
     if raw == untagged(expected):
         return True
     try:
-        return _is_same(decode_value(raw), decode_value(expected))
+        return is_same_value(decode_value(raw), decode_value(expected))
     except CodecError:
         return False  # The owner does not know the serializer, so only equal bytes count.
-
-
-def _is_same(one: object, other: object) -> bool:
-    if type(one) is not type(other):
-        return False
-    if isinstance(one, dict) and isinstance(other, dict):
-        return len(one) == len(other) and all(
-            key in other and _is_same(value, other[key]) for key, value in one.items()
-        )
-    if isinstance(one, (list, tuple)) and isinstance(other, (list, tuple)):
-        return len(one) == len(other) and all(map(_is_same, one, other))
-    # Python's `==` takes {1} for {True}, and the two instants of a repeated hour for one.
-    return (
-        one == other
-        if isinstance(one, (str, int, float))
-        else encode_value(one) == encode_value(other)
-    )
 
 
 BUILTIN: Final[Mapping[str, Processor]] = MappingProxyType(

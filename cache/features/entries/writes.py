@@ -51,23 +51,6 @@ class Writes(Reads[V]):
         if_present: bool = False,
         if_version: str | None = None,
     ) -> bool:
-        """Store `value`, replacing the previous value, time to live and tags.
-
-        Args:
-            key: the key to write.
-            value: the value to store.
-            ttl: the time to live.
-            tags: labels for `invalidate_tags`.
-            expire_at: the expiry time, instead of `ttl`: a Unix timestamp or a `datetime` with a time zone.
-                A time in the past removes the key.
-            keep_ttl: keep the key's current time to live.
-            if_absent: store only if the key is absent.
-            if_present: store only if the key is present.
-            if_version: store only if the entry still has this `version`, from `get_entry`.
-
-        Returns:
-            Whether the condition held; always True without one.
-        """
         seconds = self._seconds(ttl)
         if expire_at is not None or keep_ttl:
             left = seconds_until(expire_at, time.time(), ttl=ttl, keep_ttl=keep_ttl)
