@@ -8,7 +8,6 @@ If it raises, the entry does not change.
 from __future__ import annotations
 
 import enum
-import inspect
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -24,7 +23,9 @@ from cache.codec import (
     with_tags_of,
 )
 from cache.durations import Default, parse_ttl
-from cache.errors import CodecError, ConfigError, UnknownProcessorError
+from cache.errors import CodecError, UnknownProcessorError
+from cache.features.processors import RESERVED
+from cache.features.processors import Processors as Registry
 from cache.keys import Key, Ttl
 from cache.remote_errors import pack_error
 
@@ -33,11 +34,6 @@ Processor = Callable[..., Any]  # Any: MessagePack values in and out
 
 WRAPPING_BYTES: Final = 16
 """Bytes that a built-in processor may add to a stored value that it returns."""
-
-RESERVED: Final = "cache."
-"""Name prefix of the built-in processors."""
-NAME_MAX: Final = 128
-"""Maximum length of a processor's name."""
 
 
 class KeepTtl(enum.Enum):
@@ -183,33 +179,12 @@ class ExecutionError(Exception):
         self.packed = packed
 
 
-class Processors:
+class Processors(Registry):
     """The entry processors that are registered on one member."""
 
     def __init__(self, builtin: Mapping[str, Processor], *, value_limit: int) -> None:
-        self._functions: dict[str, Processor] = dict(builtin)
+        super().__init__(builtin)
         self._value_limit = value_limit
-
-    def register(self, name: str, function: Processor) -> None:
-        """Register `function` under `name`.
-
-        Raises:
-            ConfigError: the name is invalid, reserved or taken, or the function is async or not callable.
-        """
-        if not isinstance(name, str) or not 1 <= len(name) <= NAME_MAX:
-            raise ConfigError(f"processor name {name!r}: must be 1 to {NAME_MAX} characters")
-        if name.startswith(RESERVED):
-            raise ConfigError(f"processor name {name!r}: the prefix {RESERVED!r} is reserved")
-        if not callable(function):
-            raise ConfigError(f"processor {name!r}: {function!r} cannot be called")
-        if inspect.iscoroutinefunction(function):
-            raise ConfigError(
-                f"processor {name!r}: an async function cannot be atomic; read what it needs first "
-                "and pass it as an argument"
-            )
-        known = self._functions.setdefault(name, function)
-        if known is not function:
-            raise ConfigError(f"processor {name!r}: another function has this name")
 
     def run(
         self, name: str, entry: MutableEntry, arguments: bytes, *others: MutableEntry
@@ -222,7 +197,7 @@ class Processors:
             ExecutionError: the function is unknown, raised, or produced a value that cannot be stored.
         """
         try:
-            function = self._functions.get(name)
+            function = self.functions.get(name)
             if function is None:
                 raise UnknownProcessorError(
                     f"no processor {name!r} here; call node.register_processor on every member"
