@@ -40,16 +40,13 @@ tasks:
     # The two run in parallel, so that no core is idle while mypy runs or a test waits for a socket.
     deps: [short-tests, checks-and-campaigns]
 
-  # The quick suite runs pure Python. Everything else uses the compiled core, unless CACHEGRID_PURE=1 is set.
   short-tests:
     internal: true
-    env: {CACHEGRID_PURE: "1"}
     # One worker more than cores, because the tests wait for sockets and processes a quarter of the time.
     cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others --share={{.TEST_SHARE | default 10}} --slice={{.SLICE}} -n {{add .JOBS 1}} --dist worksteal --durations 10"]
 
   checks-and-campaigns:
     internal: true
-    env: {CACHEGRID_PURE: "1"}
     cmds:
       - task: check
       - "{{.PYTHON}} -m tests.simulations.campaign --seeds 8 --first 1000"
@@ -78,8 +75,6 @@ tasks:
     internal: true
     cmds:
       - task: test-unit
-      - task: fuzz-core
-        vars: {EXAMPLES: '{{.EXAMPLES | default 20}}', INPUTS: '{{.INPUTS | default 3000}}'}
       - task: test-host
       - task: test-cluster
       - task: test-structures
@@ -87,6 +82,7 @@ tasks:
       - task: test-durable
       - task: test-faults
       - task: test-servers
+      - task: test-wheel
       - task: test-deploy
       - task: test-others
       - task: mutants
@@ -189,10 +185,6 @@ tasks:
     desc: Hostile bytes for every decoder and state machine (INPUTS=1000000)
     cmds: ['{{.PYTHON}} -m tests.fuzz.run --inputs {{.INPUTS | default "1000000"}} {{.CLI_ARGS}}']
 
-  fuzz-core:
-    desc: The tests of the compiled core and the fuzzer, under AddressSanitizer (EXAMPLES=2000 INPUTS=200000)
-    cmds: ['{{.PYTHON}} -m tests.fuzz.sanitized --examples {{.EXAMPLES | default "2000"}} --inputs {{.INPUTS | default "200000"}}']
-
   soak:
     desc: Steady load on real processes while memory, files and tasks are watched (SOAK_SECONDS=1800)
     cmds: ['{{.PYTHON}} benchmarks/soak.py --seconds {{.SOAK_SECONDS | default "1800"}} {{.CLI_ARGS}}']
@@ -256,24 +248,9 @@ tasks:
     desc: Fifty member processes on this machine, a tenth of them killed
     cmds: ["{{.PYTHON}} benchmarks/bench_processes.py {{.CLI_ARGS}}"]
 
-  compile:
-    desc: Compile the core for this checkout and its Python, and fail on a warning (./task compiles a stale core by itself)
-    cmds: ["{{.PYTHON}} -m cache.native.building --strict"]
-
-  wheels:
-    desc: Build the source distribution, the pure wheel and this platform's wheel into dist/ (PYTHONS="python3.12 python3.13" for others)
-    cmds:
-      - rm -rf dist
-      - "CACHEGRID_BUILD=pure {{.PYTHON}} -m hatchling build"
-      - for: {var: EACH}
-        cmd: "CACHEGRID_BUILD=compiled {{.ITEM}} -m pip wheel -qq --no-deps --no-cache-dir --wheel-dir dist dist/*.tar.gz"
-    vars:
-      EACH: "{{.PYTHONS | default .PYTHON}}"
-
-  test-wheels:
-    desc: Build the wheels, install each into a fresh environment without a compiler, and run tests there; arguments after -- go to pytest instead
-    deps: [wheels]
-    cmds: ["{{.PYTHON}} -m tests.wheels {{.CLI_ARGS}}"]
+  test-wheel:
+    desc: Build the source distribution and its wheel, install that into a fresh environment, and run tests there; arguments after -- go to pytest instead
+    cmds: ["{{.PYTHON}} -m tests.wheel {{.CLI_ARGS}}"]
 
   docs:
     desc: Build the searchable documentation with its API reference (serve it with python -m http.server -d site -b 127.0.0.1); a dead link fails it

@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from cache.flights import Loaded
     from cache.interface import Cache, CacheEntry, CacheStats
     from cache.local import LocalCache, NullCache
-    from cache.native.choice import accelerated
     from cache.opening import open_cache as open  # noqa: A004  # `cache.open`, as `gzip.open`
     from cache.serializers import SignedPickle
     from cache.store.policies import MapPolicy
@@ -123,7 +122,6 @@ __all__ = [
     "ValueType",
     "WrongLoopError",
     "WrongTypeError",
-    "accelerated",
     "cached",
     "open",
 ]
@@ -145,7 +143,6 @@ def __getattr__(name: str) -> object:
         "flights": "Loaded",
         "interface": "Cache",
         "local": "LocalCache NullCache",
-        "native.choice": "accelerated",
         "opening": "open",
         "serializers": "SignedPickle",
         "store.policies": "MapPolicy",

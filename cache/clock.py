@@ -2,7 +2,7 @@
 
 `monotonic()` orders events and measures durations within one process. It includes time during which the
 machine was suspended, so entries also expire while a laptop sleeps. `wall()` may jump, and is used only for
-version timestamps (hybrid logical clocks) and durable timers.
+what outlasts a process: versions, tokens and durable timers.
 """
 
 from __future__ import annotations
@@ -12,8 +12,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
-
-from cache.native.choice import twin
 
 LINUX_CLOCK_BOOTTIME: Final = 7
 """The value of `time.CLOCK_BOOTTIME`, which some of conda-forge's builds of Python lack."""
@@ -31,7 +29,6 @@ class Clock(Protocol):
         ...
 
 
-@twin
 def instants() -> Callable[[], float]:
     """Return the monotonic clock that also counts suspended time; on Windows Python's own does."""
     platform: str = sys.platform  # A type checker would skip the code for other platforms.

@@ -18,7 +18,6 @@ from msgspec.msgpack import Decoder
 
 from cache.errors import CodecError, WrongTypeError
 from cache.msgpack_extensions import pack, unpack, without_numpy
-from cache.native.choice import twin
 
 K = TypeVar("K")
 
@@ -86,36 +85,27 @@ def encode_keys(keys: Iterable[str | bytes | int]) -> list[bytes]:
         CodecError: see `encode_key`.
     """
     given = list(keys)
-    return encode_texts(given) or [encode_key(key) for key in given]
+    if set(map(type, given)) == {str}:
+        joined = "s" + "\0s".join(cast("list[str]", given))
+        try:
+            encoded = joined.encode().split(b"\0")
+        except UnicodeEncodeError:
+            encoded = []
+        if len(encoded) == len(given):  # Otherwise a key contains NUL, or is not valid text.
+            return encoded
+    return [encode_key(key) for key in given]
 
 
-@twin
-def encode_texts(keys: Sequence[object], /) -> list[bytes] | None:
-    """Return the canonical bytes of keys, or None unless all are exactly `str` and valid Unicode."""
-    if not set(map(type, keys)) <= {str}:
-        return None
-    texts = cast("Sequence[str]", keys)
-    try:
-        encoded = ("s" + "\0s".join(texts)).encode().split(b"\0")
-    except UnicodeEncodeError:
-        return None
-    # The lengths differ if a key contains NUL.
-    return encoded if len(encoded) == len(texts) else [b"s" + text.encode() for text in texts]
-
-
-@twin
 def total_size(values: Sequence[bytes | None], /) -> int:
     """Return the total length of encoded keys or values. None counts as empty."""
     return sum(map(len, filter(None, values)))
 
 
-@twin
 def largest_size(values: Sequence[bytes | None], /) -> int:
     """Return the greatest length among encoded keys or values, or 0."""
     return max(map(len, filter(None, values)), default=0)
 
 
-@twin
 def decode_items(
     keys: Sequence[K], encoded: Sequence[bytes | None], decode: Callable[[bytes], object], /
 ) -> dict[K, object]:

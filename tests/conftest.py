@@ -19,7 +19,6 @@ from hypothesis import settings
 
 from tests.documented_names import is_documented
 from tests.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
-from tests.twins import side  # noqa: F401  # a fixture for all tests
 
 INTEGRATION = Path(__file__).parent / "integration"
 OTHERS = Path(__file__).parent / "others"

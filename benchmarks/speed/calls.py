@@ -7,7 +7,6 @@ import sys
 from contextlib import AsyncExitStack
 from typing import Any, Final
 
-import cache
 from benchmarks.bars import Bar, ratios
 from benchmarks.bench_local import Round, alternate, await_each, call_each
 from benchmarks.bench_map import KEYS, VALUE, Side, batch_of, start_contest
@@ -45,8 +44,7 @@ async def measure(report: Report) -> None:
 async def remote_reads(report: Report, one: Side, redis: Any, echo: Operation) -> None:
     """Measure single reads of keys that another member owns."""
     ours, theirs = _get(one), _redis_get(redis)
-    for in_flight, limits in ((1, (2.0, 3.0)), (64, (15.0, 25.0)), (512, (15.0, 15.0))):
-        limit = limits[cache.accelerated]
+    for in_flight, limit in ((1, 2.0), (64, 15.0), (512, 15.0)):
         bar = Bar(f"remote get, {in_flight} in flight, against redis.asyncio", limit)
         await report.contest(bar, ours, theirs, in_flight=in_flight)
     bar = Bar("remote get, 1 in flight, round trips of a bare echo", 1.8, is_least=False)
@@ -79,9 +77,9 @@ async def batches(report: Report, one: Side, two: Side, redis: Any) -> None:
     async def theirs(n: int) -> None:
         await redis.mget(batch_of(KEYS, n))
 
-    bar = Bar("get_many of 100, one owner, against MGET", 2.5 if cache.accelerated else 1.0)
+    bar = Bar("get_many of 100, one owner, against MGET", 1.0)
     await report.contest(bar, one_owner, theirs)
-    bar = Bar("get_many of 100, three members, against MGET", 1.2 if cache.accelerated else 0.7)
+    bar = Bar("get_many of 100, three members, against MGET", 1.2)
     await report.contest(bar, three_members, theirs)
 
 
@@ -94,8 +92,7 @@ async def writes(report: Report, two: Side, redis: Any) -> None:
     async def theirs(n: int) -> None:
         await redis.set(KEYS[n % len(KEYS)], VALUE)
 
-    limit = 6.0 if cache.accelerated else 2.5
-    bar = Bar("set with a copy, 64 in flight, against SET without", limit)
+    bar = Bar("set with a copy, 64 in flight, against SET without", 2.5)
     await report.contest(bar, ours, theirs, in_flight=64)
 
 

@@ -17,7 +17,6 @@ from benchmarks.bars import Bar
 from benchmarks.bench_local import in_fresh_process
 from benchmarks.bench_memory import fill_replicas, measure_entry, measure_overwrites, write_to_each
 from benchmarks.speed.report import Report
-from cache import accelerated
 
 PARTITIONS: Final = 1024
 STALL_ENTRIES: Final = 2_000_000
@@ -42,8 +41,7 @@ def measure(report: Report) -> None:
     """Measure memory, stalls and pauses."""
     rounds = min(ROUNDS_MAX, report.arguments.rounds)
     entries = [measure_entry() for _ in range(rounds)]
-    ratio_max = 1.2 if accelerated else 1.35
-    bar = Bar("memory of an entry of 100 bytes, of a dict's", ratio_max, is_least=False)
+    bar = Bar("memory of an entry of 100 bytes, of a dict's", 1.35, is_least=False)
     report.note(bar, [entry["ratio_to_dict"] for entry in entries])
     report.note(Bar("bytes of that entry", None, "B", False), [entry["entry"] for entry in entries])
     grown = in_fresh_process(measure_overwrites, OVERWRITES)

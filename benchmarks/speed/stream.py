@@ -26,13 +26,12 @@ from benchmarks.workers import (
     key_of,
     start_worker,
 )
-from cache import accelerated
 from cache.clock import SystemClock
 from cache.cluster import ClusterClient
 
 MEGA: Final = 1e6
-SIZES: Final = ((100, 200_000, 130.0), (1024, 60_000, 400.0))
-"""Bytes of a value, keys, and the bar of the compiled core in MB/s."""
+SIZES: Final = ((100, 200_000), (1024, 60_000))
+"""Bytes of a value, and the number of keys."""
 FLAT_OUT: Final = {
     "chunk_bytes": 256 * 1024,
     "chunk_window": 2,
@@ -51,11 +50,9 @@ async def measure(report: Report) -> None:
     rounds = min(ROUNDS_MAX, report.arguments.rounds)
     raw = [await _raw_rate() for _ in range(rounds)]
     report.note(Bar("bare chunks through a socket", None, "MB/s"), raw)
-    for size, count, limit in SIZES:
+    for size, count in SIZES:
         rates = await _flat_out(rounds, size, count)
-        bar = Bar(
-            f"rebalance, {size}-byte values, flat out", limit if accelerated else None, "MB/s"
-        )
+        bar = Bar(f"rebalance, {size}-byte values, flat out", None, "MB/s")
         report.note(bar, rates)
         bar = Bar(f"rebalance, {size}-byte values, flat out, of bare chunks", None)
         report.note(bar, ratios(rates, raw))
@@ -134,7 +131,7 @@ async def _felt(report: Report, rounds: int, *, replica_count: int) -> None:
     if replica_count > 1:
         report.note(Bar("rebalance, 100-byte values, default settings", None, "MB/s"), rates)
         report.note(Bar("p99 of a get at rest", None, "µs"), [1e6 * value for value in quiet])
-    verb, limit = "copied" if replica_count > 1 else "moved", 2.0 if accelerated else 3.0
+    verb, limit = "copied" if replica_count > 1 else "moved", 3.0
     bar = Bar(
         f"p99 of a get while partitions are {verb}, of its p99 at rest", limit, is_least=False
     )

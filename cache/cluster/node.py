@@ -87,7 +87,6 @@ from cache.forks import watch
 from cache.keys import Ttl
 from cache.logs import GuardedLogger
 from cache.metrics import Metrics
-from cache.native.choice import accelerated
 from cache.serializers import Serializer
 
 if TYPE_CHECKING:
@@ -178,7 +177,6 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         self._name = member_name(own, environment)
         self._id = new_member_id(self._name, environment.seed("generation"))
         self._scope = Scope(self._name)
-        self._metrics.gauge("node.accelerated", lambda: int(accelerated))
         self._metrics.gauge("node.tasks", lambda: self._scope.task_count)
         self._shutdown = Scope(f"{self._name}.shutdown")
         self._state = _State.NEW

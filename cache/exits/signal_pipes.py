@@ -11,26 +11,22 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-from cache.native.choice import accelerated, twin
-
-IS_TAP_SAFE: Final = accelerated or sys.version_info >= (3, 13)
+IS_TAP_SAFE: Final = sys.version_info >= (3, 13)
 """False if the handler of `tap_signal` can crash Python."""
 
 
-@twin
 def tap_signal(number: int, pipe: int, chains: bool) -> None:
     """Set a handler in C that writes to the nonblocking `pipe`. Any thread may call this.
 
     The handler restarts system calls. If `chains`, it also runs the handler that it has replaced.
     Call `untap_signal` before tapping a signal again.
 
-    The compiled handler writes one byte. The Python twin writes a traceback of the interrupted thread,
+    The handler writes a traceback of the interrupted thread,
     which occasionally crashes Python 3.11 and 3.12.
     """
     faulthandler.register(number, pipe, all_threads=False, chain=chains)
 
 
-@twin
 def untap_signal(number: int, /) -> None:
     """Restore the handler that `tap_signal` has replaced, whichever one is current. Idempotent."""
     faulthandler.unregister(number)

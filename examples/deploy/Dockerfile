@@ -2,7 +2,7 @@
 #   docker build -f examples/deploy/Dockerfile -t shop .
 FROM python:3.13-slim
 
-COPY pyproject.toml README.md LICENSE hatch_build.py cachegrid_pytest.py /src/
+COPY pyproject.toml README.md LICENSE cachegrid_pytest.py /src/
 COPY cache /src/cache
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /src/dist /src
 RUN pip install --no-cache-dir "$(ls /src/dist/*.whl)[cli,uvloop]" flask gunicorn "celery[redis]"

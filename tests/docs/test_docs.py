@@ -163,8 +163,6 @@ def test_every_block_names_its_language_and_few_are_fragments() -> None:
 def check_command(words: list[str]) -> None:
     """Check one line of a shell block as far as that goes without running it."""
     match words:
-        case ["CACHEGRID_PURE=1", *others]:
-            check_command(others)
         case ["cache", "check", app]:
             assert ":" in app  # Parsing it would import the reader's module.
         case ["cache", "runs", command, *arguments]:

@@ -13,7 +13,6 @@ from typing import Final
 
 import pytest
 
-from cache import accelerated
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.monitoring.readings import (
     BY_MAP,
@@ -97,11 +96,6 @@ def test_a_member_serves_exactly_the_catalogue_with_its_texts(scraped: str) -> N
 
     assert sorted((one.prometheus_name, one.meaning, one.kind) for one in ALL) == served
     assert all(one.meaning.endswith(".") and one.advice.endswith(".") for one in ALL)
-
-
-async def test_a_member_says_whether_it_uses_the_compiled_core() -> None:
-    async with Node(ClusterConfig.local(partition_count=8)) as node:
-        assert int(accelerated) == node.stats().readings["node.accelerated"]
 
 
 @pytest.mark.slow

@@ -142,10 +142,7 @@ class ReplicaTarget(Target):
 
 
 class ChunkTarget(Target):
-    """Checks that storing, reading and cutting whole columns equals doing it entry by entry.
-
-    With the compiled core, this compares C with Python.
-    """
+    """Checks that storing, reading and cutting whole columns equals doing it entry by entry."""
 
     name = "chunks"
     mutation = staticmethod(mutate_body)

@@ -111,7 +111,6 @@ def _kill(mutation: Mutation, root: Path) -> str:
     else:
         command = ["-m", "pytest", "-q", "-x", "--tb=no", "-p", "no:cacheprovider", mutation.killer]
     environment = {**os.environ, "PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": "1"}
-    environment["CACHEGRID_PURE"] = "1"  # The compiled core would hide a fault in a twin.
     try:
         run = subprocess.run(
             [sys.executable, *command],

@@ -86,12 +86,6 @@ WRITE_MUTATIONS: Final[tuple[Mutation, ...]] = (
         f"{MEMORY}::test_batches_to_a_stopped_copy_do_not_pile_up[simulated]",
     ),
     Mutation(
-        "batches of writes: an overwritten value stays among the recent reads",
-        "apply_plain",
-        skip("discard"),
-        "tests/unit/native/test_writes.py::test_only_a_replica_that_nothing_observes_takes_plain_writes",
-    ),
-    Mutation(
         "retry a write after its deadline",
         "Router._retry_until",
         never("remaining deadline"),

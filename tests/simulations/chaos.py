@@ -13,7 +13,6 @@ import argparse
 import asyncio
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -23,7 +22,6 @@ from cache.testing.cluster import TestCluster
 from cache.testing.history import Operation, Outcome
 from cache.testing.running import run_cluster
 from cache.testing.worlds.lan import why_unavailable
-from tests.integration.mixed import mixed_members
 from tests.simulations.campaign.history import GET, History
 from tests.simulations.campaign.load import Load
 from tests.simulations.campaign.nemesis import Nemesis
@@ -216,14 +214,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         choices=("processes", "proxied", "namespaces"),
         help="default: namespaces where they can be made, else proxied; processes are without cuts",
     )
-    parser.add_argument("--mixed", action="store_true", help="every second member runs pure Python")
     options = parser.parse_args(arguments)
     world = options.world or _choose_world()
-    with ExitStack() as stack:
-        loaded = stack.enter_context(mixed_members()) if options.mixed else []
-        findings = run_chaos(options.seed, options.seconds, world=world)
-    if options.mixed:
-        print(f"members started: {sum(loaded)} compiled, {loaded.count(False)} pure")
+    findings = run_chaos(options.seed, options.seconds, world=world)
     print(f"faults: {findings.faults}; not possible: {findings.skipped}")
     print(f"operations: {findings.counts}")
     print(f"slowest call {findings.slowest:.2f} s, slowest write {findings.slowest_write:.2f} s")

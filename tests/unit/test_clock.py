@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import sys
@@ -12,7 +11,6 @@ import pytest
 
 from cache.clock import FrozenClock
 from cache.local import LocalCache
-from cache.native.choice import PURE_VARIABLE
 
 
 def test_it_stands_still_until_it_is_moved() -> None:
@@ -72,7 +70,7 @@ def test_instants_need_no_constant_that_some_builds_of_python_lack() -> None:
     )
     command = [*IN_A_TIME_NAMESPACE, sys.executable, "-c", code]
 
-    asleep = subprocess.check_output(command, env={**os.environ, PURE_VARIABLE: "1"}, text=True)
+    asleep = subprocess.check_output(command, text=True)
 
     assert 100_000 == pytest.approx(float(asleep))
 

@@ -104,7 +104,7 @@ def test_no_key_shows_in_the_repr() -> None:
 
 
 def test_the_output_of_a_serializer_becomes_bytes() -> None:
-    """The compiled core accepts only bytes, and a NumPy array adds itself to bytes as an array."""
+    """A NumPy array adds itself to bytes as an array."""
 
     class Output(bytes):
         def __radd__(self, other: bytes) -> bytearray:  # type: ignore[misc]  # On purpose.

@@ -278,7 +278,6 @@ GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "near.bytes": ("Bytes in the near caches.", NORMAL),
     "near.entries": ("Entries in the near caches.", NORMAL),
     "near.readers": ("Near caches that wait here for changes.", NORMAL),
-    "node.accelerated": ("1 if this member uses the compiled core, otherwise 0.", NORMAL),
     "node.tasks": ("Background tasks of this member.", "If it never falls, look for calls that hang."),
     "queries.bytes": ("Bytes of indexes and key orders.", "Remove unused indexes."),
     "raft.leads": ("Consensus groups that this member leads.", NORMAL),

@@ -19,7 +19,6 @@ from xxhash import xxh3_64_intdigest, xxh32_intdigest
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
 from cache.errors import RemoteProtocolError
-from cache.native.choice import twin
 
 ANCESTORS_MAX: Final = 64
 """Maximum number of ancestors in a table. Each stands for all earlier tables of its coordinator."""
@@ -265,7 +264,6 @@ def partition_of(
     return hasher(key, seed) % partition_count
 
 
-@twin
 def partitions_of(
     keys: Iterable[bytes], seed: int, partition_count: int, hasher: KeyHasher, /
 ) -> list[int]:

@@ -19,7 +19,6 @@ from cache.cluster.replication.operations import (
 from cache.cluster.replication.replica import PartitionReplica
 from cache.cluster.wire.messages import NEVER
 from cache.codec import total_size
-from cache.native.choice import twin
 
 OVERHEAD_BYTES: Final = 48
 """Approximate bytes of an entry on the wire, besides its map, key and value."""
@@ -188,7 +187,6 @@ class Cutter:
         return columns, size
 
 
-@twin
 def columns_of(entries: dict[bytes, Entry], keys: Sequence[bytes], /) -> EntryColumns:
     """Return the columns of those of `keys` that are in `entries`."""
     try:

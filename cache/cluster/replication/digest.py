@@ -28,7 +28,6 @@ from xxhash import xxh3_64_intdigest
 
 from cache.cluster.partitions.table import KeyHasher, map_seed
 from cache.cluster.replication.entries import Entry
-from cache.native.choice import twin
 
 BUCKET_COUNT: Final = 64
 
@@ -83,7 +82,6 @@ class Digest:
         self._sum += sum_of_digests(keys, entries, seed_of(map_name), xxh3_64_intdigest)
 
 
-@twin
 def sum_of_digests(
     keys: Sequence[bytes], entries: Sequence[Entry], seed: int, hasher: KeyHasher, /
 ) -> int:

@@ -18,10 +18,8 @@ import msgspec
 from cache.cluster.hlc import LOADED, creation_timestamp, loaded_above
 from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.wire.messages import NEVER
-from cache.native.choice import twin
 
 
-@twin
 class Entry(msgspec.Struct, frozen=True, gc=False):
     """The value, version and expiry that a replica stores for a key."""
 
@@ -193,7 +191,6 @@ def for_each(column: Sequence[T], count: int) -> Sequence[T]:
     return [column[0]] * count if len(column) == 1 else column
 
 
-@twin
 def entries_of(
     values: Sequence[bytes | None],
     hlcs: Sequence[int],
@@ -215,7 +212,6 @@ def entries_of(
     ]
 
 
-@twin
 def store_new(
     held: dict[bytes, Entry], keys: Sequence[bytes], entries: Sequence[Entry], /
 ) -> list[int]:
@@ -233,7 +229,6 @@ def store_new(
     return skipped
 
 
-@twin
 def summary_of(entries: Sequence[Entry], /) -> tuple[int, int, list[int]]:
     """Return the number of tombstones, the bytes of the values, and the indexes of entries that expire."""
     values, never = [entry.value for entry in entries], math.inf

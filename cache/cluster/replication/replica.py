@@ -46,7 +46,6 @@ from cache.cluster.replication.pins import Pins
 from cache.cluster.replication.recent import RecentReads
 from cache.cluster.replication.usage import Usage
 from cache.codec import has_tag, total_size
-from cache.native.choice import twin
 from cache.store.policies import HIDDEN, LOCKS
 
 STALE_FACTOR: Final = 3
@@ -678,7 +677,6 @@ class PartitionReplica:
             self._show(map_name, key, entry, None)
 
 
-@twin
 def apply_plain(
     replica: PartitionReplica,
     map_name: str,
@@ -719,7 +717,6 @@ def apply_plain(
     return held
 
 
-@twin
 def read_values(
     serving: list[PartitionReplica | None],
     map_name: str,

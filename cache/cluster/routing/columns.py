@@ -11,7 +11,6 @@ from cache.cluster.ids import MemberId
 from cache.cluster.partitions.table import KeyHasher, partitions_of
 from cache.codec import encode_keys
 from cache.keys import K
-from cache.native.choice import twin
 
 Fetched = tuple[list[K], list[bytes | None]]
 """Keys and their encoded values, in the same order. The value of an absent key is None."""
@@ -71,7 +70,6 @@ class Columns(msgspec.Struct, Generic[K], frozen=True):
         return dict(zip(self.keys, zip(self.encoded, self.partitions, strict=True), strict=True))
 
 
-@twin
 def split_by_owner(
     owners: Sequence[MemberId | None], keys: list[K], encoded: list[bytes], partitions: list[int], /
 ) -> dict[MemberId | None, tuple[list[K], list[bytes], list[int]]]:

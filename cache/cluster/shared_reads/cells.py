@@ -19,7 +19,6 @@ cell fails its checksum, and a renewed lease cannot revive a cell, because its w
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Callable, Iterable
 from mmap import mmap
@@ -28,7 +27,6 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.replication.entries import Entry
-from cache.native.choice import accelerated, twin
 
 Memory = mmap | bytearray
 
@@ -66,7 +64,7 @@ SIZE_MAX: Final = 1 << 30
 TURNS: Final = 8
 """While the read keys do not fit, one in this many reads is published; see `recent.TURNS`."""
 
-BATCH_KEYS_MAX: Final = math.inf if accelerated else 48
+BATCH_KEYS_MAX: Final = 48
 """Keys of one owner up to which a batch uses cells. In Python, a request for more is cheaper."""
 
 
@@ -75,7 +73,6 @@ def name_prefix(map_name: str) -> bytes:
     return map_name.encode() + b"\xff"  # UTF-8 never contains this byte.
 
 
-@twin
 class CellReader:
     """Reads the cells of one owner. Thread-safe.
 

@@ -24,11 +24,11 @@ from typing import Final
 from blake3 import blake3
 
 from cache.errors import RemoteProtocolError
-from cache.native.choice import twin
 
 LENGTH_BYTES: Final = 4
 TAG_BYTES: Final = 16
-HEADER_BYTES: Final = LENGTH_BYTES + TAG_BYTES
+HEADER: Final = struct.Struct(f">I{TAG_BYTES}s")
+HEADER_BYTES: Final = HEADER.size
 
 PAYLOAD_BYTES_MAX: Final = 128 * 1024
 """Largest payload of a record. The receiver must buffer a whole payload before it can verify it."""
@@ -63,7 +63,6 @@ def _hash_record(running: hashlib.blake2b, length: bytes, payload: bytes | memor
     return running.digest()
 
 
-@twin
 class Sealer:
     """Creates the records of one direction of a stream.
 
@@ -97,7 +96,6 @@ def seal_large(sealer: Sealer, pieces: Iterable[bytes]) -> Iterator[bytes | memo
             yield payload
 
 
-@twin
 class Opener:
     """Verifies the records of one direction of a stream. Buffers at most one incomplete record.
 
@@ -127,8 +125,7 @@ class Opener:
         payloads: list[bytes] = []
         start, size, needed = 0, len(data), HEADER_BYTES
         while size - start >= HEADER_BYTES:
-            raw_length = data[start : start + LENGTH_BYTES]
-            length = int.from_bytes(raw_length, "big")
+            length, tag = HEADER.unpack_from(data, start)
             if not 0 < length <= PAYLOAD_BYTES_MAX:
                 raise RemoteProtocolError(f"a record of {length} bytes in an authenticated stream")
             end = start + HEADER_BYTES + length
@@ -136,7 +133,7 @@ class Opener:
                 needed = end - start
                 break
             payload = data[start + HEADER_BYTES : end]
-            tag = data[start + LENGTH_BYTES : start + HEADER_BYTES]
+            raw_length = data[start : start + LENGTH_BYTES]
             if not hmac.compare_digest(tag, _hash_record(self._hash, raw_length, payload)):
                 raise RemoteProtocolError("a record failed authentication")
             payloads.append(payload)
@@ -144,4 +141,4 @@ class Opener:
         if start < size:
             self._partial += data[start:]
             self._needed = needed
-        return payloads[0] if len(payloads) == 1 else b"".join(payloads)
+        return b"".join(payloads)

@@ -16,7 +16,6 @@ from io import BytesIO
 from typing import Final
 
 from cache.errors import RemoteProtocolError
-from cache.native.choice import twin
 
 GREETING: Final = 1
 REQUEST: Final = 2
@@ -59,23 +58,6 @@ def encode_header(kind: int, request_id: int, body_bytes: int) -> bytes:
 def encode_frame(kind: int, request_id: int, body: bytes) -> bytes:
     """Return a whole frame."""
     return HEADER.pack(ENVELOPE_BYTES + len(body), kind, request_id) + body
-
-
-@twin
-def cut_frames(data: bytes, limit: int, frames: list[Frame], /) -> int:
-    """Append the whole frames at the start of `data` to `frames`; return how many bytes are left.
-
-    It stops at a frame whose length is not from `ENVELOPE_BYTES` to `limit`.
-    """
-    offset, size = 0, len(data)
-    while size - offset >= HEADER_BYTES:
-        length, kind, request_id = HEADER.unpack_from(data, offset)
-        end = offset + LENGTH_BYTES + length
-        if end > size or not ENVELOPE_BYTES <= length <= limit:
-            break
-        frames.append((kind, request_id, data[offset + HEADER_BYTES : end]))
-        offset = end
-    return size - offset
 
 
 class Body:
@@ -176,8 +158,16 @@ class FrameParser:
             if len(self._partial) < self._needed:
                 return frames
             data = self._finish_partial(frames)
-        if left := cut_frames(data, self.limit, frames):
-            self._hold(memoryview(data)[-left:])
+        offset, size = 0, len(data)
+        while size - offset >= HEADER_BYTES:
+            length, kind, request_id = HEADER.unpack_from(data, offset)
+            end = offset + LENGTH_BYTES + length
+            if end > size or not ENVELOPE_BYTES <= length <= self.limit:
+                break
+            frames.append((kind, request_id, data[offset + HEADER_BYTES : end]))
+            offset = end
+        if offset < size:
+            self._hold(memoryview(data)[offset:])
         return frames
 
     def _hold(self, rest: memoryview) -> None:

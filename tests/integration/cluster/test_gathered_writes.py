@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from cache import accelerated
 from cache.cluster.config import LimitsConfig
 from cache.cluster.maps.messages import Outcomes, SetMany
 from cache.cluster.node import Node
@@ -68,7 +67,6 @@ async def test_many_writes_of_one_tick_need_few_requests(cluster: TestCluster) -
     assert requests_of(cluster) - before < COUNT / 4
 
 
-@pytest.mark.skipif(accelerated, reason="a compiled entry holds its numbers inline")
 @cluster_test("simulated", size=2, replica_count=2)
 async def test_entries_of_one_origin_share_its_number(cluster: TestCluster) -> None:
     """Each message brings one of its own, which its entries would keep alive."""

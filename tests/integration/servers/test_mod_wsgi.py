@@ -128,7 +128,7 @@ async def apache(folder: Path) -> AsyncIterator[Apache]:
     )
     process = await asyncio.create_subprocess_exec(
         *("/usr/sbin/apache2", "-f", folder / "settings", "-D", "FOREGROUND"),
-        env={"PATH": os.defpath, "CACHEGRID_PURE": str(int(not cache.accelerated))},
+        env={"PATH": os.defpath},
         start_new_session=True,
     )
     try:

@@ -9,6 +9,7 @@ from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
+from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +19,7 @@ from cache.cluster.transport.inbound import Peer
 from cache.cluster.transport.messages import Proof
 from cache.cluster.transport.seals import (
     HEADER_BYTES,
+    LARGE_PAYLOAD_BYTES,
     PAYLOAD_BYTES_MAX,
     Opener,
     Sealer,
@@ -88,6 +90,30 @@ def test_anything_else_breaks_the_protocol(change: Callable[..., list[bytes]]) -
 
 
 # -- streams -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("place", [0, LARGE_PAYLOAD_BYTES // 2, LARGE_PAYLOAD_BYTES - 1])
+def test_a_changed_byte_of_a_large_record_is_refused(place: int) -> None:
+    record = bytearray(*sealed(bytes(LARGE_PAYLOAD_BYTES)))
+    record[HEADER_BYTES + place] = 1
+
+    with pytest.raises(RemoteProtocolError, match="failed authentication"):
+        Opener(KEY).open(bytes(record))
+
+
+def test_the_digest_of_a_large_payload_does_not_pass_for_it() -> None:
+    """Anybody who reads the stream can compute that digest, and has the tag."""
+    payload = bytes(LARGE_PAYLOAD_BYTES)
+    tag, digest = Sealer(KEY).seal(payload)[4:], blake3(payload).digest()
+
+    with pytest.raises(RemoteProtocolError, match="failed authentication"):
+        Opener(KEY).open(len(digest).to_bytes(4, "big") + tag + digest)
+
+
+@pytest.mark.parametrize("size", [0, PAYLOAD_BYTES_MAX + 1, 2**32 - 1])
+def test_a_bad_length_is_refused_with_its_header(size: int) -> None:
+    with pytest.raises(RemoteProtocolError, match=f"a record of {size} bytes"):
+        Opener(KEY).open(size.to_bytes(4, "big").ljust(HEADER_BYTES, b"\0"))
 
 
 async def _serving(endpoints: Endpoints) -> tuple[Endpoint, Endpoint, list[bytes]]:
