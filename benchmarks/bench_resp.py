@@ -59,7 +59,7 @@ async def start_members(stack: AsyncExitStack, folder: Path, count: int) -> int:
     """Start a cluster; return the RESP port of its first member."""
     port = free_port()
     options = ["--preset", "local", "--cluster-name", f"bench{count}", "--log-level", "error"]
-    door = ["--resp-bind", f"127.0.0.1:{port}"]
+    door = ["--resp-bind", f"127.0.0.1:{port}", "--resp-password", "none"]
     addresses: list[str] = []
     for number in range(count):
         mine = [*options, *(door if number == 0 else [])]

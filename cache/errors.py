@@ -44,7 +44,7 @@ class RemoteProtocolError(CacheError):
 
 
 class JoinRefusedError(CacheError):
-    """A seed rejected this node: the cluster name, secret, partition count or protocol version differs.
+    """A seed rejected this node: its cluster name, secret, partition count, version or clock differs.
 
     With `admit="ask"`, it also means that the request to join was rejected or has expired.
     """

@@ -9,10 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import cache
+from importlib.resources import files
 from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).parents[1]
+PACKAGE_ROOT: Final = Path(str(files("cache"))).parent
+"""Differs from `ROOT` when the tests run on an installed wheel."""
 
 MODULES: Final = re.compile(
     r"cache(\.(cluster(\.telemetry)?|durable|errors|integrations(\.\w+)?"
@@ -96,7 +99,8 @@ def _exports_of(package: str) -> frozenset[str]:
 def _file_of(module: str) -> Path | None:
     if module.endswith("."):
         return None
-    path = ROOT.joinpath(*module.split("."))
+    root = ROOT if module.startswith("tests") else PACKAGE_ROOT
+    path = root.joinpath(*module.split("."))
     return next(
         (one for one in (path.with_suffix(".py"), path / "__init__.py") if one.is_file()), None
     )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import click
 
-from cache.cli.dashboard import dashboard
+from cache.cli.dashboard import dashboard, print_token
 from cache.cli.data import delete, get, incr, set_
 from cache.cli.inspecting import drain, ready, stats
 from cache.cli.joins import approve, pending, reject
@@ -57,5 +57,5 @@ def demo(key_count: int, *, as_json: bool) -> None:
 
 for command in (node, members, stats, raft, ready, drain, get, set_, delete, incr, runs, check):
     cli.add_command(command)
-for command in (pending, approve, reject, dashboard, maps, keys, top, events, explain):
+for command in (pending, approve, reject, dashboard, print_token, maps, keys, top, events, explain):
     cli.add_command(command)

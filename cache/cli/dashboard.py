@@ -1,4 +1,4 @@
-"""`cache dashboard`: serves the dashboard of an application or a cluster."""
+"""`cache dashboard` serves a dashboard, and `cache token` prints the token for that of a member."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import secrets
 import click
 
 from cache.cli.options import Target, target_options
-from cache.cli.outcome import run
+from cache.cli.outcome import run, say
 from cache.cli.runs import load_app
 
 
@@ -47,3 +47,14 @@ def dashboard(
     # A given token is not printed, because the output may go to a log.
     fragment = "" if token else f"#token={(token := secrets.token_urlsafe(18))}"
     run(serve(target, app=app, bind=bind, token=token, fragment=fragment))
+
+
+@click.command("token")
+def print_token() -> None:
+    """Print this user's token for the dashboard of a member that has no --http-token."""
+    from cache.cluster.credentials import user_token
+
+    async def show() -> None:
+        say(user_token())
+
+    run(show())

@@ -118,7 +118,7 @@ def _discovery(_: object, __: object, text: str | None) -> dict[str, str]:
 @click.option(
     "--resp-password",
     envvar="CACHE_RESP_PASSWORD",
-    help="Password of Redis clients; better in the environment.  [env: CACHE_RESP_PASSWORD]",
+    help="Password of Redis clients, or none; better in the environment.  [env: CACHE_RESP_PASSWORD]",
 )
 @click.option(
     "--http",

@@ -137,6 +137,8 @@ class Stream(asyncio.Transport):
 class NoNetwork:
     """A `Transport` that rejects all connections, and passes packets to the real sender `packets`."""
 
+    has_other_users = False
+
     def __init__(self, packets: Any) -> None:  # Any: `sockets._Packets`, private to its module
         self._packets = packets
 

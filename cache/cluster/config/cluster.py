@@ -90,8 +90,8 @@ class ClusterConfig:
 
     secret: Secret | None = field(default=None, repr=False)
     """Shared secret of at least 8 characters that authenticates members. Required unless `bind` is loopback.
-    To rotate it, pass a tuple of up to 4: the member sends with the first and accepts all. If None,
-    `discovery` may provide a secret, as `Siblings` does.
+    To rotate it, pass a tuple of up to 4: the member sends with the first and accepts all. If None, a
+    private secret of this user on this machine keeps other users out.
     """
 
     tls: TlsConfig | None = None
@@ -99,7 +99,7 @@ class ClusterConfig:
     suits a private network."""
 
     allow_insecure_bind: bool = False
-    """Whether to allow a non-loopback address without a secret. Anyone who reaches it can then join."""
+    """Whether to run without any secret, on any address. Anyone who reaches it can then join."""
 
     admit: Literal["all", "ask"] = "all"
     """Which nodes may join; the same on every member. "all", the default: every node that has the secret.
@@ -219,8 +219,9 @@ class ClusterConfig:
     """
 
     resp_password: str | None = field(default=None, repr=False)
-    """Password of Redis clients (`AUTH`), of at least 8 characters; required for a `resp_bind` that is not
-    loopback. Their streams are not encrypted."""
+    """Password of Redis clients (`AUTH`), of at least 8 characters; required with a `secret`, and for a
+    `resp_bind` that is not loopback. "none" opens the port although there is a `secret`. The streams of Redis
+    clients are not encrypted."""
 
     http_bind: Address | None = None
     """Address at which this member serves probes, metrics and the dashboard, `host:port`. Port 0 lets the
@@ -229,7 +230,8 @@ class ClusterConfig:
 
     http_token: str | None = field(default=None, repr=False)
     """Bearer token for metrics and the dashboard, of at least 8 characters; required for an `http_bind` that
-    is not loopback, and for changes. The port is not encrypted."""
+    is not loopback. Without it, the dashboard takes the user's own token, which `cache token` prints, and
+    metrics are open. The port is not encrypted."""
 
     data_dir: str | None = None
     """Folder for state that must outlive the process: Raft's terms, votes and logs. Created if absent.
@@ -347,17 +349,24 @@ class ClusterConfig:
         require(isinstance(given, ConsistentConfig), "consistent", given, rule)
 
     def _check_resp(self) -> None:
-        if self.resp_password is not None:
-            rule = f"must be text of at least {SECRET_LENGTH_MIN} characters"
+        if self.required_resp_password is not None:
+            rule = f"must be text of at least {SECRET_LENGTH_MIN} characters, or none"
             require(_is_secret(self.resp_password), "resp_password", "…", rule)
         if self.resp_bind is not None:
             check_address("resp_bind", self.resp_bind)
-            open_to_all = self.resp_password is None and not self.allow_insecure_bind
+            open_to_all = self.required_resp_password is None and not self.allow_insecure_bind
             require(
                 not open_to_all or is_loopback(parse_address(self.resp_bind)[0]),
                 "resp_bind",
                 self.resp_bind,
                 "other hosts can reach this address: set `resp_password`, or pass allow_insecure_bind=True",
+            )
+            require(
+                self.secret is None or self.resp_password is not None,
+                "resp_bind",
+                self.resp_bind,
+                "Redis clients would get in without the `secret`: set `resp_password`, or open the port"
+                " with resp_password=none",
             )
 
     def _check_secret(self) -> None:
@@ -470,6 +479,11 @@ class ClusterConfig:
         """Whether these are siblings that no other host can reach. They share a store, and run no member."""
         is_reachable = self.peers or self.advertise or parse_address(self.bind)[1]
         return getattr(self.discovery, "shares_a_store", False) and not is_reachable
+
+    @property
+    def required_resp_password(self) -> str | None:
+        """The password that Redis clients must give, or None if the port is open."""
+        return None if self.resp_password == "none" else self.resp_password  # noqa: S105
 
     def with_changes(self, **changes: Any) -> ClusterConfig:  # Any: field values
         """Return a validated copy with some fields changed."""

@@ -17,6 +17,7 @@ import msgspec
 from cache.clock import Clock
 from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
+from cache.cluster.credentials import Credentials
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
@@ -128,7 +129,8 @@ class MembershipService:
         self._rpc = rpc
         self._metrics = metrics
         self._scope = scope
-        self._codec = PacketCodec(cluster_name=config.cluster_name, secret=config.secret)
+        secret = Credentials(config, transport).of_member()
+        self._codec = PacketCodec(cluster_name=config.cluster_name, secret=secret)
         self._swim = Swim(_local_member(config, member, address), config, self._codec, rng)
         self._codec.is_member = lambda sender: self.member(MemberId(sender)) is not None
         self._driver: Driver[Event, Output] = Driver(

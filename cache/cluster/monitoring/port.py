@@ -21,6 +21,7 @@ from aiohttp.http import HttpProcessingError
 
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.config.checks import is_loopback
+from cache.cluster.credentials import user_token
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.prometheus import CONTENT_TYPE
 from cache.cluster.transport.inherited import let_go
@@ -65,7 +66,7 @@ class HttpPort:
 
     Args:
         token: the bearer token for everything but the probes and the empty pages. Without one, only requests
-            for a loopback host are served, and nothing can be changed.
+            for a loopback host are served, `/metrics` is open, and the rest needs the user's own token.
         why_unready: returns the reason why `/readyz` fails, or None.
         metrics: returns the text of `/metrics`.
         reads, changes: the endpoints below `/api/`, by name, for GET and for POST.
@@ -151,7 +152,8 @@ class HttpPort:
             raise web.HTTPForbidden(text="foreign Host header: use localhost, or set http_token")
         if is_read and path in PAGES:
             return _page(PAGES[path])
-        self._check_token(request)
+        if self._token is not None or path != "/metrics":  # Metrics name no key.
+            self._check_token(request)
         if is_read and path == "/metrics":
             text = await self._metrics()
             return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE})
@@ -168,13 +170,12 @@ class HttpPort:
     def _check_token(self, request: web.BaseRequest) -> None:
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         given = token.encode(errors="replace") if scheme.lower() == "bearer" else b""
-        if self._token and not hmac.compare_digest(given, self._token.encode()):
-            raise web.HTTPUnauthorized(text="send the http_token as `Authorization: Bearer TOKEN`")
+        if not hmac.compare_digest(given, (self._token or user_token()).encode()):
+            which = "the http_token" if self._token else "the output of `cache token`"
+            raise web.HTTPUnauthorized(text=f"send {which} as `Authorization: Bearer TOKEN`")
 
     async def _checked_body(self, request: web.BaseRequest) -> dict[str, Any]:  # Any: JSON values
         """Return the body of a change. Any web page can send a plain form, even to a loopback address."""
-        if self._token is None:
-            raise web.HTTPForbidden(text="changes need a token, also on loopback: set http_token")
         if request.headers.get("Origin") not in (
             f"http://{request.host}",
             f"https://{request.host}",

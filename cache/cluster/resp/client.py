@@ -137,7 +137,7 @@ class Client:
         self.name = self.library = self.library_version = b""
         self.protocol = RESP2
         self.transaction = Transaction()
-        self._set_authenticated(self.shared.config.resp_password is None)
+        self._set_authenticated(self.shared.config.required_resp_password is None)
         self.select(0)
 
     def select(self, database: int) -> None:
@@ -164,7 +164,7 @@ class Client:
 
         If no password is configured, any password is accepted, as in Redis.
         """
-        expected = self.shared.config.resp_password
+        expected = self.shared.config.required_resp_password
         if user != b"default":
             return False
         if expected is not None and not hmac.compare_digest(password, expected.encode()):

@@ -41,6 +41,9 @@ class StreamPaths(Protocol):
 class Transport(Protocol):
     """The network of one node: packets and streams on one port."""
 
+    has_other_users: bool
+    """Whether other users of the machine can reach its loopback addresses. A simulated network has none."""
+
     async def listen(self, on_packet: PacketHandler, on_stream: ProtocolFactory) -> Address:
         """Bind packets and streams on one port and return the bound address.
 

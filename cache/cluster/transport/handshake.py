@@ -18,6 +18,10 @@ nothing derived from the secret.
 During rotation a side has several secrets. The initiator puts a hash for each into one `Proof`, and the
 acceptor responds with one that both have. Neither names the secret, because a key identifier would allow
 offline guessing.
+
+A member's proof carries its wall clock, which it read between the acceptor's hello and the proof's arrival.
+The acceptor rejects a reading that is more than `CLOCK_SKEW_MAX` outside that interval. A pause or a slow
+network only widens the interval, so no delay makes a right clock look wrong.
 """
 
 from __future__ import annotations
@@ -28,10 +32,12 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, overload
 
+import msgspec
+
 from cache.cluster.ids import parse_address
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection
 from cache.cluster.wire.encoding import decode_greeting, encode_message
-from cache.cluster.wire.messages import PROTOCOL_VERSION
+from cache.cluster.wire.messages import PROTOCOL_VERSION, exact_decoder
 from cache.errors import RemoteProtocolError
 
 NONCE_BYTES: Final = 16
@@ -41,6 +47,18 @@ PROOFS_MAX: Final = 4
 
 QUOTED_MAX: Final = 128
 """Characters of a peer's text that are repeated in a reason or a log line."""
+
+CLOCK_SKEW_MAX: Final = 60.0
+"""Seconds by which the wall clocks of two members may differ. Tokens, approvals and jobs rely on them."""
+
+
+class _AnyHello(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The start that the hellos of all versions share."""
+
+    protocol_version: int
+
+
+_decode_any_hello: Final = exact_decoder(msgspec.msgpack.Decoder(_AnyHello), "a greeting")
 
 
 class Side(Enum):
@@ -87,12 +105,22 @@ class Handshake:
 
     Args:
         key: the result of `derive_key` for this side's secrets.
+        wall: reads a member's wall clock. Clients have none, and are not checked.
+        client_key: returns the key that an acceptor without a secret tries for a client that gives one.
 
     `peer` is the other side's hello, once accepted. In state REJECTED, `reason` says why, `rejected_by_peer`
     which side rejected, and `is_full` whether a connection limit was the cause.
     """
 
-    def __init__(self, role: Side, hello: Hello, key: bytes | tuple[bytes, ...] | None) -> None:
+    def __init__(
+        self,
+        role: Side,
+        hello: Hello,
+        key: bytes | tuple[bytes, ...] | None,
+        *,
+        wall: Callable[[], float] | None = None,
+        client_key: Callable[[], bytes | None] = lambda: None,
+    ) -> None:
         self.state = HandshakeState.EXPECT_HELLO
         self.peer: Hello | None = None
         self.reason = ""
@@ -109,6 +137,10 @@ class Handshake:
         self._common: bytes | None = None
         """The secret key that both sides have."""
         self._keys = (key,) if isinstance(key, bytes) else key or ()
+        self._client_key = client_key
+        self._wall = wall
+        self._greeted_at: float | None = None
+        """The wall clock when the peer's hello arrived."""
 
     @property
     def initiator(self) -> Hello:
@@ -136,7 +168,13 @@ class Handshake:
         Raises:
             RemoteProtocolError: not a greeting, or not the one expected now.
         """
-        greeting = decode_greeting(body)
+        try:
+            greeting = decode_greeting(body)
+        except RemoteProtocolError:
+            version, own = _decode_any_hello(body).protocol_version, self._hello.protocol_version
+            if version == own or self.state is not HandshakeState.EXPECT_HELLO:
+                raise
+            return [self._reject(_other_version(version, own))]
         match self.state, greeting:
             case ((HandshakeState.EXPECT_HELLO | HandshakeState.EXPECT_PROOF), Rejection()):
                 self.rejected_by_peer = True
@@ -160,16 +198,19 @@ class Handshake:
         self.peer = hello
         self._peer_body = body
         self.state = HandshakeState.EXPECT_PROOF
+        self._greeted_at = None if self._wall is None else self._wall()
         if self._role is Side.ACCEPTOR:
             return [self._hello_body]
-        return [encode_message(Proof(self._proof(Side.INITIATOR, self._keys)))]
+        return [encode_message(Proof(self._proof(Side.INITIATOR, self._keys), self._greeted_at))]
 
     def _receive_proof(self, proof: Proof) -> list[bytes]:
+        assert self.peer is not None
         acceptor = self._role is Side.ACCEPTOR
         common = self._common_keys(Side.INITIATOR if acceptor else Side.ACCEPTOR, proof.mac)
         if common is None:
             return [self._reject(self._why_unproven(proof.mac))]
-        assert self.peer is not None
+        if acceptor and self.peer.member and (reason := self._why_untimely(proof.wall)):
+            return [self._reject(reason)]
         if acceptor and (reason := self.admit(self.peer)) is not None:
             self.is_full = True
             self._end(reason)
@@ -197,18 +238,33 @@ class Handshake:
 
     def _common_keys(self, author: Side, proven: bytes) -> tuple[bytes, ...] | None:
         """Return a tuple of the first own key that matches `proven`, empty without a secret, or else None."""
-        if not self._keys:
-            return None if proven else ()
+        keys = self._keys
+        if not keys and not proven:
+            return ()
+        if not keys and not self.initiator.member and author is Side.INITIATOR:
+            keys = (key,) if (key := self._client_key()) else ()
         # Only an initiator has to prove with several keys: an acceptor knows which one is common.
         limit = MAC_BYTES * (PROOFS_MAX if author is Side.INITIATOR else 1)
         if len(proven) > limit:
             return None
         offered = [proven[i : i + MAC_BYTES] for i in range(0, len(proven), MAC_BYTES)]
-        for key in self._keys:
+        for key in keys:
             expected = self._proof(author, (key,))
             if any(hmac.compare_digest(expected, mac) for mac in offered):
                 return (key,)
         return None
+
+    def _why_untimely(self, theirs: float | None) -> str | None:
+        if theirs is None or self._wall is None or self._greeted_at is None:
+            return None
+        earliest, latest = sorted((self._greeted_at, self._wall()))  # The clock may have been set.
+        skew = max(theirs - latest, earliest - theirs)
+        if skew <= CLOCK_SKEW_MAX:
+            return None
+        return (
+            f"clock differs: {skew:.0f} s {'ahead of' if theirs > latest else 'behind'} the rejecting"
+            f" member's, and the limit is {CLOCK_SKEW_MAX:.0f} s; synchronize the hosts' clocks, as with NTP"
+        )
 
     def _why_unproven(self, proven: bytes) -> str:
         if not self._keys:
@@ -217,7 +273,8 @@ class Handshake:
             return "secret differs: none given, but the rejecting member has one"
         ring = "those" if len(self._keys) > 1 else "the one"
         proxy = ", or a proxy terminates TLS" if self.binding else ""
-        return f"secret differs from {ring} that the rejecting member has{proxy}"
+        remedy = "set the same `secret`, because each user has a different default"
+        return f"secret differs from {ring} that the rejecting member has{proxy}; {remedy}"
 
     def _proof(self, author: Side, keys: tuple[bytes, ...]) -> bytes:
         """Return one keyed hash of the transcript per key, one after the other."""
@@ -249,7 +306,7 @@ def find_mismatch(own: Hello, peer: Hello) -> str | None:
         RemoteProtocolError: the peer's hello is malformed (address or nonce).
     """
     if peer.protocol_version != own.protocol_version:
-        return _differs("protocol version", peer.protocol_version, own.protocol_version)
+        return _other_version(peer.protocol_version, own.protocol_version)
     if len(peer.nonce) != NONCE_BYTES:
         raise RemoteProtocolError(f"hello with a nonce of {len(peer.nonce)} bytes")
     if peer.address:
@@ -282,6 +339,10 @@ def new_hello(
         address=address,
         nonce=nonce,
     )
+
+
+def _other_version(theirs: int, ours: int) -> str:
+    return f"{_differs('protocol version', theirs, ours)}; run the same release everywhere"
 
 
 def _differs(what: str, theirs: object, ours: object) -> str:

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+import msgspec
+
 from cache.cluster.wire.messages import WireMessage
 
 
 class Hello(WireMessage, frozen=True, tag=1):
-    """First frame in each direction of a new connection. Identifies the sender and its cluster."""
+    """First frame in each direction of a new connection. Identifies the sender and its cluster.
+
+    Version 4 gives its reason only for a hello that it can decode, so new fields go into `Proof`.
+    """
 
     protocol_version: int
     cluster_name: str
@@ -32,6 +39,8 @@ class Proof(WireMessage, frozen=True, tag=2):
     """Second frame: keyed hash over both hellos, or empty bytes when the cluster has no secret."""
 
     mac: bytes
+    wall: Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)] | None = None
+    """The wall clock of a member that initiates, read after the acceptor's hello has arrived."""
 
 
 class Rejection(WireMessage, frozen=True, tag=3):

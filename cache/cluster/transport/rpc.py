@@ -17,6 +17,7 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
+from cache.cluster.credentials import Credentials
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.scope import Scope
@@ -106,7 +107,8 @@ class RpcEndpoint:
         self._transport = transport
         self._config = config
         self._member = member
-        self._key = derive_key(config.secret)
+        self._credentials = Credentials(config, transport)
+        self._secret = self._credentials.of_member() if member else None
         self._clock = clock
         self._rng = rng
         self._context = ConnectionContext(config.limits, clock, scope, metrics)
@@ -177,7 +179,7 @@ class RpcEndpoint:
 
     def accept(self) -> asyncio.Protocol:
         """Return the protocol for one accepted stream: the factory for `Transport.listen`."""
-        handshake = self._handshake(Side.ACCEPTOR)
+        handshake = self._handshake(None)
         connection = InboundConnection(
             self._context,
             handshake,
@@ -398,9 +400,8 @@ class RpcEndpoint:
     def _dial(self, to: Address, via: Address | None) -> Link:
         if self._closed:
             raise ClosedError("this endpoint was closed")
-        side = Side.INITIATOR
-        handshake = self._handshake(side, series=self._series + to)
-        tunnel = None if via is None else (via, self._handshake(side, tunnel_to=to, relay=via))
+        handshake = self._handshake(to, series=self._series + to)
+        tunnel = None if via is None else (via, self._handshake(via, tunnel_to=to, relay=via))
         link = Link(self._context, handshake, to, self._remove_link, tunnel)
         try:
             link.start(self._transport)
@@ -409,7 +410,8 @@ class RpcEndpoint:
         self._arm_keepalive()
         return link
 
-    def _handshake(self, role: Side, **route: str) -> Handshake:
+    def _handshake(self, to: Address | None, **route: str) -> Handshake:
+        """Return the handshake of a stream to `to`, or with None of an accepted one."""
         hello = new_hello(
             cluster_name=self._config.cluster_name,
             partition_count=self.partition_count,
@@ -419,7 +421,14 @@ class RpcEndpoint:
         )
         limit = self._config.limits.frame_bytes_max if self._member else 0
         hello = msgspec.structs.replace(hello, frame_bytes_max=limit, **route)
-        return Handshake(role, hello, self._key)
+        secret = self._secret if self._member or to is None else self._credentials.of_client(to)
+        return Handshake(
+            Side.ACCEPTOR if to is None else Side.INITIATOR,
+            hello,
+            derive_key(secret),
+            wall=self._clock.wall if self._member else None,
+            client_key=lambda: derive_key(self._credentials.for_own_clients()),
+        )
 
     def _remove_inbound(self, connection: InboundConnection) -> None:
         for held in (self._inbound, self._handshaking, self._clients, self._relayed):

@@ -104,6 +104,8 @@ class SocketTransport:
         resolver: resolves the hosts of outgoing streams. By default the transport has its own.
     """
 
+    has_other_users = True
+
     def __init__(
         self,
         bind: Address,

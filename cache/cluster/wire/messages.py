@@ -22,7 +22,9 @@ from cache.errors import RemoteProtocolError
 
 T = TypeVar("T")
 
-PROTOCOL_VERSION: Final = 4
+PROTOCOL_VERSION: Final = 5
+"""Raise it with every change of the wire. A test pins the schema of each version."""
+
 NEVER: Final = -1.0
 """Seconds remaining of an entry that does not expire. In a write request it means that no time to live is
 given, so the owner applies the map's policy.

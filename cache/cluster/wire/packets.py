@@ -23,9 +23,9 @@ import msgspec
 from xxhash import xxh32_digest
 
 from cache.cluster.membership.messages import MemberRecord
+from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 MAGIC: Final = b"PC"
-PACKET_VERSION: Final = 1
 MAC_BYTES: Final = 16
 HEADER_BYTES: Final = 7
 PACKET_BYTES_MAX: Final = 65_507
@@ -155,7 +155,7 @@ class PacketCodec:
     __slots__ = ("_decoder", "_encoder", "_header", "_keys", "_number", "_windows", "is_member")
 
     def __init__(self, *, cluster_name: str, secret: str | tuple[str, ...] | None) -> None:
-        self._header = MAGIC + bytes([PACKET_VERSION]) + xxh32_digest(cluster_name.encode())
+        self._header = MAGIC + bytes([PROTOCOL_VERSION]) + xxh32_digest(cluster_name.encode())
         ring = (secret,) if isinstance(secret, str) else secret or ()
         self._keys = tuple(hashlib.blake2b(one.encode()).digest() for one in ring)
         self._encoder = msgspec.msgpack.Encoder()
@@ -197,7 +197,7 @@ class PacketCodec:
             return Drop.TOO_LARGE
         if payload[:2] != MAGIC:
             return Drop.NOT_OURS
-        if payload[2] != PACKET_VERSION:
+        if payload[2] != PROTOCOL_VERSION:
             return Drop.VERSION
         if payload[:HEADER_BYTES] != self._header:
             return Drop.OTHER_CLUSTER

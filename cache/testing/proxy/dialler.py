@@ -43,6 +43,7 @@ class DetouringTransport:
     """A `Transport` that wraps another one and uses the routes of a `Guide`."""
 
     def __init__(self, inner: Transport, guide: Guide) -> None:
+        self.has_other_users = inner.has_other_users
         self._inner = inner
         self._guide = guide
         self._switch: Address | None = None

@@ -429,6 +429,8 @@ class SimStream(asyncio.Transport):
 class SimTransport:
     """`cache.cluster.transport.base.Transport` on the simulated network."""
 
+    has_other_users = False
+
     def __init__(self, network: SimNetwork, loop: SimLoop, bind: Address) -> None:
         self._network = network
         self.loop = loop

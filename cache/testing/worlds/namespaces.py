@@ -87,6 +87,8 @@ class NamespacesWorld(ProcessesWorld):
 class _OnHost:
     """The client's side of `base.Transport`: streams that begin on a member's own host."""
 
+    has_other_users = True
+
     def __init__(self, lan: Lan, host: str) -> None:
         self._lan = lan
         self._host = host

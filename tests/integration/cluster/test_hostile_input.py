@@ -59,7 +59,13 @@ NESTED: Final = b"\x91" * 3000
 
 def a_config(*peers: Address, secret: str | None = SECRET) -> ClusterConfig:
     """Return the settings of a small node with a short handshake timeout."""
-    return ClusterConfig.local(secret=secret, peers=peers, partition_count=16, limits=LIMITS)
+    return ClusterConfig.local(
+        secret=secret,
+        allow_insecure_bind=secret is None,
+        peers=peers,
+        partition_count=16,
+        limits=LIMITS,
+    )
 
 
 _opened: list[RawPeer] = []

@@ -290,7 +290,7 @@ async def test_a_port_that_another_program_has_is_a_warning(
 
 async def test_the_redis_port_is_taken_over_as_well(folder: Path) -> None:
     port = f"127.0.0.1:{free_port()}"
-    async with team(folder, 1, resp_bind=port) as hosts:
+    async with team(folder, 1, resp_bind=port, resp_password="none") as hosts:
         [host] = hosts.hosts
         await host.start()
         has_it = dict(zip(await all_do(host.workers, "redis_port"), host.workers, strict=True))
@@ -317,6 +317,7 @@ async def test_a_redis_port_that_another_program_has_is_a_warning(
                 discovery=siblings,
                 advertise=host_address(folder),
                 resp_bind=address,
+                resp_password="none",
                 join_timeout=0.5,
             )
         )

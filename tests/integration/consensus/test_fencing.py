@@ -10,13 +10,11 @@ import pytest
 
 from cache.cluster import ConsistentConfig, LockToken, Node
 from cache.cluster.config import RaftConfig
-from cache.cluster.timekeeping import COMPARE_INTERVAL
-from cache.errors import CacheError, NoQuorumError
+from cache.errors import CacheError
 from cache.testing import MemberHandle, TestCluster
 from cache.testing.running import run_cluster
 from cache.testing.sim.world import ProcessKilledError
 from tests.integration.counting import AT_START, consensus_test
-from tests.integration.inside import node_of
 from tests.integration.shared_log import DISK, LOCAL, others
 
 COMPACT = ConsistentConfig.local(
@@ -166,46 +164,6 @@ async def test_tokens_rise_also_when_every_log_was_lost(cluster: TestCluster) ->
     after = await cluster.member(leader).run(use)
 
     assert after > before[-1] > before[0]
-
-
-@pytest.mark.parametrize("skew", [-864_000.0, 864_000.0])
-@pytest.mark.sim
-def test_tokens_start_from_the_time_of_most_members(skew: float) -> None:
-    """The first member has a wrong clock, and creates the group before the members agree on the time."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        cluster.clock(0, skew=skew)
-        await cluster.sleep(2 * COMPARE_INTERVAL)
-        await cluster.add_member()
-        last = await cluster.add_member()
-
-        token = await acquire(last)
-
-        assert abs(token / 1e6 - node_of(cluster, last.index)._environment.clock.wall()) < 60
-
-    run_cluster(scenario, size=1, partition_count=8, consistent=AT_START)
-
-
-@pytest.mark.parametrize("remedy", ["set", "outvote"])
-@pytest.mark.parametrize("skew", [-864_000.0, 864_000.0])
-@pytest.mark.sim
-def test_two_members_create_no_group_while_their_clocks_differ(skew: float, remedy: str) -> None:
-    async def scenario(cluster: TestCluster) -> None:
-        cluster.clock(0, skew=skew)
-        second = await cluster.add_member()
-        with pytest.raises(NoQuorumError, match="set the wrong clock"):
-            await acquire(cluster.member(0))
-
-        if remedy == "set":
-            cluster.clock(0, skew=0.0)
-        else:
-            await cluster.add_member()
-        token = await acquire(second)
-
-        assert abs(token / 1e6 - node_of(cluster, second.index)._environment.clock.wall()) < 60
-
-    settings = ConsistentConfig.local(found_at_start=True, expected_size=2)
-    run_cluster(scenario, size=1, partition_count=8, consistent=settings)
 
 
 @consensus_test("simulated", size=4)

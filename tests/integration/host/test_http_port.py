@@ -144,3 +144,18 @@ async def test_telemetry_has_the_spans_and_the_readings_of_a_host(url):
     assert ["cache.set", "cache.call", "cache.batch", "checkout"] == names
     assert [3] == [one.value for one in points["cache.map.entries"]]
     assert 4 == sum(one.count for one in points["cache.operation.duration"])
+
+
+async def test_without_a_configured_token_the_data_needs_the_one_that_the_command_prints(url):
+    address = free_address()
+    printed = await asyncio.to_thread(
+        subprocess.check_output, [sys.executable, "-m", "cache", "token"], text=True
+    )
+    async with cache.open(f"{url}&http_bind={address}"):
+        paths = ("/livez", "/readyz", "/", "/metrics", "/api/overview", "/api/keys")
+        statuses = [(await fetch(address, path)).status for path in paths]
+        wrong = await fetch(address, "/api/overview", Authorization="Bearer another")
+        right = await fetch(address, "/api/overview", Authorization=f"Bearer {printed.strip()}")
+
+    assert [200, 200, 200, 200, 401, 401] == statuses
+    assert (401, True, 200) == (wrong.status, "`cache token`" in wrong.text, right.status)

@@ -225,3 +225,16 @@ def test_another_program_on_the_port_is_logged_and_the_cache_goes_on(served, por
 
         until(lambda: serves(port))
     assert 1 == caplog.text.count("takeover.failed")
+
+
+def test_with_a_secret_the_port_is_open_only_by_name(url):
+    port = free_port()
+    url = f"{url}&secret=a-long-secret&resp_bind=127.0.0.1:{port}"
+    with pytest.raises(cache.ConfigError, match="resp_password=none"):
+        cache.SyncCache.open(url)
+
+    with (
+        cache.SyncCache.open(f"{url}&resp_password=none"),
+        redis.Redis("127.0.0.1", port) as client,
+    ):
+        assert client.set("tea", 1)

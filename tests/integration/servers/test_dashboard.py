@@ -18,6 +18,7 @@ import pytest
 import cache
 from cache.cli.dashboard_server import VisitedWork, metrics
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
+from cache.cluster.credentials import user_token
 from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.reports import Monitoring
 from cache.durable import App, TaskFailedError, Tick, signal
@@ -47,7 +48,7 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
     await nodes[0].map("sessions").set_many({f"s:{n}": "x" * 400 for n in range(2000)})
     await nodes[0].map("users").set(HOSTILE, 1)
     async with browser() as page:
-        await page.open(f"http://{nodes[0].http_address}/")
+        await page.open(f"http://{nodes[0].http_address}/#token={user_token()}")
         await page.shows(WHO, "All 4")
         await page.shows("#members", f"pid {os.getpid()}")
         await page.shows("#maps", "sessions", "2,000")
@@ -328,7 +329,7 @@ async def test_the_page_says_that_it_cannot_list_the_requests_to_join(
     view = Monitoring._view
     monkeypatch.setattr(Monitoring, "_view", lambda self: {**view(self), "admit": "ask"})
     async with Node(config_with(http_bind="127.0.0.1:0")) as node, browser() as page:
-        await page.open(f"http://{node.http_address}/runs.html")
+        await page.open(f"http://{node.http_address}/runs.html#token={user_token()}")
 
         await page.shows("#joins", "cannot be listed", "no majority")
 
@@ -340,7 +341,7 @@ async def test_without_a_token_nothing_can_be_changed() -> None:
         answer = await fetch(node.http_address, "/api/approve", '{"name": "a"}', **headers)
         page = await fetch(node.http_address, "/")
 
-    assert (403, True) == (answer.status, "http_token" in answer.text)
+    assert (401, True) == (answer.status, "cache token" in answer.text)
     assert "default-src 'none'" in page.headers["Content-Security-Policy"]
     assert "script-src 'sha256-" in page.headers["Content-Security-Policy"]
 

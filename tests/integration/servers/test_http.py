@@ -19,6 +19,7 @@ import pytest
 
 import cache
 from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, siblings_config
+from cache.cluster.credentials import user_token
 from cache.cluster.ids import PROCESS_TAG, Address, parse_address
 from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
 from cache.cluster.replication.copying import Copier
@@ -259,13 +260,14 @@ def test_a_reachable_port_needs_a_token() -> None:
 async def test_every_endpoint_answers_with_json_and_bad_input_with_a_reason() -> None:
     async with node_with() as node:
         await node.map("users").set("ada", "a private value")
+        get = partial(fetch, node.http_address, Authorization=f"Bearer {user_token()}")
         for name in node.observer().endpoints():
-            answer = await fetch(node.http_address, f"/api/{name}?map=users&key=ada")
+            answer = await get(f"/api/{name}?map=users&key=ada")
             assert json.loads(answer.text) is not None
             assert "private" not in answer.text
 
-        assert 400 == (await fetch(node.http_address, "/api/explain")).status
-        assert 404 == (await fetch(node.http_address, "/api/nothing")).status
+        assert 400 == (await get("/api/explain")).status
+        assert 404 == (await get("/api/nothing")).status
 
 
 async def test_idle_connections_cannot_lock_a_probe_out() -> None:
@@ -382,6 +384,7 @@ async def test_a_browser_neither_stores_nor_guesses_the_type_of_private_data() -
 FORKING = """
 import asyncio, os, socket
 from cache.cluster import ClusterConfig, Node
+from cache.cluster.credentials import user_token
 from cache.cluster.ids import Address, parse_address
 
 async def main():

@@ -6,7 +6,7 @@ size 4
 config replica_count=2 member_quorum=1
 1.250 kill 2
 2.000 cut 0 1 for 3.5
-4.100 clock 1 jump=-60.0
+4.100 clock 1 jump=-10.0
 ```
 
 Members are named by index in order of start; a fault whose member is not there (any more) is passed over,
@@ -33,8 +33,8 @@ STRICT_QUORUM_PART: Final = 0.1
 READ_QUORUM_PART: Final = 0.15
 """Fraction of the schedules with backups in which a read also queries one of them."""
 
-JUMPS: Final = (-10 * 86_400.0, -3600.0, -60.0, 0.8, 5.0, 2 * 86_400.0)
-"""Seconds by which a wall clock jumps."""
+JUMPS: Final = (-10.0, -5.0, -0.8, 0.8, 5.0, 10.0)
+"""Seconds by which a wall clock jumps. Members refuse a clock that is a minute off."""
 
 SINGLE: Final = ("kill", "restart", "drain", "pause", "isolate", "slow", "clock")
 PAIRED: Final = ("cut", "noise", "loss")

@@ -70,7 +70,7 @@ def auth(client: Client, words: list[bytes]) -> Reply:
     """AUTH [username] password."""
     if len(words) > 3:
         raise CommandError(SYNTAX)
-    if len(words) == 2 and client.shared.config.resp_password is None:
+    if len(words) == 2 and client.shared.config.required_resp_password is None:
         raise CommandError(NO_PASSWORD)
     user = words[1] if len(words) == 3 else b"default"
     if not client.login(user, words[-1]):

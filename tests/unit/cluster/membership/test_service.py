@@ -50,6 +50,8 @@ class End:
             raise UnavailableError("nobody there")
         return self._net.handlers[address][type(message)](message, None)
 
+    has_other_users = False
+
     def send_packet(self, to: Address, payload: bytes) -> None:
         packet = CODEC.open(payload)
         assert isinstance(packet, Packet)

@@ -41,6 +41,8 @@ class Endpoint:
 
     def __init__(self, number: int, *, client: bool, limits: LimitsConfig, config: Any) -> None:
         member = None if client else MemberId(f"m{number}#{number:016x}")
+        # Tests write frames by hand, so streams have no seals unless a test gives a secret.
+        config = {"allow_insecure_bind": True, **config}
         self.clock = PushedClock()
         self.metrics = Metrics()
         self.scope = Scope(f"m{number}")

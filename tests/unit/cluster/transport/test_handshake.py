@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import SystemRandom
 from typing import Any
 
+import msgspec
 import pytest
 
 from cache.cluster.maps.messages import Value
@@ -278,3 +279,62 @@ def test_a_peers_reason_is_escaped() -> None:
     handshake.receive(encode_message(Rejection("x\n\x1b[31m")))
 
     assert r"x\n\x1b[31m" == handshake.reason
+
+
+VERSION_4_HELLO = [1, 4, "cache", 1024, "old#0", "127.0.0.1:9", b"n" * 16, "", "", "", 0]
+
+
+@pytest.mark.parametrize("fields", [VERSION_4_HELLO, [1, 99, {"a later": "layout"}]])
+def test_a_hello_of_another_version_is_refused_with_both_versions(fields) -> None:
+    _, acceptor = _pair()
+
+    (answer,) = acceptor.receive(msgspec.msgpack.encode(fields))
+
+    assert f"version differs: {fields[1]} there, {PROTOCOL_VERSION} at" in acceptor.reason
+    assert "same release" in acceptor.reason
+    assert [3, acceptor.reason] == msgspec.msgpack.decode(answer)  # A `Rejection` of version 4.
+
+
+def test_version_4_can_decode_our_hello_and_so_give_its_reason() -> None:
+    initiator, _ = _pair()
+    reason = f"protocol version differs: {PROTOCOL_VERSION} there, 4 at the rejecting member"
+
+    fields = msgspec.msgpack.decode(*initiator.start())
+    initiator.receive(msgspec.msgpack.encode([3, reason]))
+
+    assert list(map(type, VERSION_4_HELLO)) == list(map(type, fields))
+    assert reason == initiator.reason
+
+
+def _shake(theirs: float, *ours: float, member: str = "m1#0") -> tuple[Handshake, Handshake]:
+    """Run a handshake. The acceptor's clock shows `ours` at the hello and at the proof."""
+    initiator = Handshake(Side.INITIATOR, _hello(1, member=member), KEY, wall=lambda: theirs)
+    acceptor = Handshake(Side.ACCEPTOR, _hello(2), KEY, wall=iter(ours).__next__)
+    _run(initiator, acceptor)
+    return initiator, acceptor
+
+
+@pytest.mark.parametrize(("theirs", "said"), [(1061, "61 s ahead of"), (700, "300 s behind")])
+def test_a_member_whose_clock_is_over_a_minute_off_is_refused(theirs: float, said: str) -> None:
+    for side in _shake(theirs, 1000, 1000):
+        assert side.state is HandshakeState.REJECTED
+        assert f"clock differs: {said}" in side.reason
+        assert "NTP" in side.reason
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours"),
+    [
+        pytest.param(1060, (1000, 1000), id="a minute ahead"),
+        pytest.param(940, (1000, 1000), id="a minute behind"),
+        pytest.param(1000, (1000, 5000), id="the proof waits"),
+        pytest.param(5000, (1000, 5000), id="the hello waits"),
+        pytest.param(1000, (5000, 1000), id="the acceptor's clock is corrected"),
+    ],
+)
+def test_no_delay_makes_a_right_clock_look_wrong(theirs: float, ours) -> None:
+    assert {HandshakeState.DONE} == {side.state for side in _shake(theirs, *ours)}
+
+
+def test_the_clock_of_a_client_is_not_checked() -> None:
+    assert {HandshakeState.DONE} == {side.state for side in _shake(0, 1000, 1000, member="")}
