@@ -127,8 +127,7 @@ class MembershipService:
         self._clock = clock
         self._transport = transport
         self._rpc = rpc
-        self._metrics = metrics
-        self._scope = scope
+        self._metrics, self._scope = metrics, scope
         secret = Credentials(config, transport).of_member()
         self._codec = PacketCodec(cluster_name=config.cluster_name, secret=secret)
         self._swim = Swim(_local_member(config, member, address), config, self._codec, rng)

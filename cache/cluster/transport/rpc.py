@@ -109,8 +109,7 @@ class RpcEndpoint:
         self._member = member
         self._credentials = Credentials(config, transport)
         self._secret = self._credentials.of_member() if member else None
-        self._clock = clock
-        self._rng = rng
+        self._clock, self._rng = clock, rng
         self._context = ConnectionContext(config.limits, clock, scope, metrics)
         self.backlog = Backlog(config.limits)
         self._handlers: dict[type, Handler] = {Traced: self._on_traced}

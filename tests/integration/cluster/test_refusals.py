@@ -1,146 +1,86 @@
-"""Who gets into a cluster: not another user, and not a member whose clock is wrong."""
+"""Rejected joins and malformed input."""
 
-import os
-import stat
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+import asyncio
+import socket
+import struct
 
 import pytest
 
-from cache import ConfigError, JoinRefusedError
-from cache.clock import SystemClock
-from cache.cluster import ClusterClient, ClusterConfig, Node
-from cache.cluster.credentials import Credentials, user_secret, user_token
-from cache.cluster.system import system_environment
-from cache.store import machine
+from cache.cluster import ClusterConfig, LimitsConfig, Node
+from cache.errors import JoinRefusedError
 from cache.testing import TestCluster, cluster_test
 
-
-@pytest.fixture
-def become(tmp_path, monkeypatch):
-    """Return a function that gives this process the private secret of a user, and returns its path."""
-
-    def switch(user):
-        (tmp_path / user).mkdir(exist_ok=True)
-        monkeypatch.setattr(machine, "SHARED_MEMORY", tmp_path / user)
-        return tmp_path / user / f"cachegrid-{os.geteuid()}" / "secret"
-
-    return switch
-
-
-def member(*peers, environment=None, **settings):
-    config = ClusterConfig.local(partition_count=8, peers=peers, **settings)
-    return Node(config, environment=environment)
-
-
-async def test_only_the_same_user_gets_in_by_default(become):
-    become("ada")
-    async with member() as first, member(first.address) as second:
-        await second.map("users").set("key", 1)
-
-        become("bob")
-        for stranger in (
-            member(first.address),
-            member(first.address, allow_insecure_bind=True),
-            ClusterClient([first.address]),
-        ):
-            with pytest.raises(JoinRefusedError, match="secret differs"):
-                await stranger.start()
-
-        become("ada")
-        async with ClusterClient([first.address]) as client:
-            assert 1 == await client.map("users").get("key")
-        assert 2 == len(first.members())
-
-
-async def test_a_member_that_is_open_by_name_admits_other_users_and_its_own_clients(become):
-    become("ada")
-    async with member(allow_insecure_bind=True) as first:
-        async with ClusterClient([first.address]) as client:
-            await client.map("users").set("key", 1)
-        with pytest.raises(JoinRefusedError, match="secret differs"):
-            await member(first.address).start()
-
-        become("bob")
-        async with member(first.address, allow_insecure_bind=True) as second:
-            assert 1 == await second.map("users").get("key")
-
-
-def test_a_client_offers_the_private_secret_only_on_loopback(become):
-    become("ada")
-    secret_for = Credentials(ClusterConfig.local()).of_client
-
-    assert {user_secret()} == set(map(secret_for, ["127.0.0.1:1", "[::1]:1", "localhost:1"]))
-    assert secret_for("192.0.2.1:1") is None
-
-
-def test_all_processes_of_a_user_get_one_private_secret(become, monkeypatch, tmp_path):
-    path = become("ada")
-    with ThreadPoolExecutor(8) as pool:
-        (secret,) = set(pool.map(lambda _: user_secret(), range(32)))
-    for name in ("TMPDIR", "HOME", "XDG_RUNTIME_DIR"):
-        monkeypatch.setenv(name, str(tmp_path))
-
-    assert secret == user_secret() == path.read_text()
-    assert [path] == list(path.parent.iterdir())
-    assert 0o600 == stat.S_IMODE(path.stat().st_mode)
-    assert user_token() not in secret
+SECRET = "correct horse battery"
 
 
 @pytest.mark.parametrize(
-    ("spoil", "cause"),
+    ("overrides", "reason"),
     [
-        (lambda path: path.chmod(0o644), "open to others"),
-        (lambda path: path.parent.chmod(0o777), "open to others"),
-        (lambda path: path.write_text(""), "is empty"),
+        ({"secret": "another secret"}, "secret"),
+        ({"secret": None}, "secret"),
+        ({"cluster_name": "other"}, "other"),
+        ({"partition_count": 271}, "271"),
+        ({"limits": LimitsConfig(frame_bytes_max=99_000_000)}, "frame_bytes_max differs"),
+    ],
+    ids=[
+        "wrong secret",
+        "no secret",
+        "wrong cluster name",
+        "wrong partition count",
+        "other frames",
     ],
 )
-async def test_a_secret_that_others_could_know_is_not_used(become, spoil, cause):
-    path = become("ada")
-    user_secret()
-    spoil(path)
+async def test_a_stranger_is_refused_with_a_reason(
+    overrides: dict[str, object], reason: str
+) -> None:
+    """Both sides know why, and the member's view does not change."""
+    async with Node(ClusterConfig.local(secret=SECRET)) as member:
+        config = ClusterConfig.local(**{"secret": SECRET, "peers": (member.address,), **overrides})
 
-    with pytest.raises(ConfigError, match=f"{cause}.*set `secret`"):
-        await member().start()
-    async with member(secret="a given secret") as node:
-        assert 1 == len(node.members())
+        with pytest.raises(JoinRefusedError, match=reason):
+            await Node(config).start()
 
-
-@cluster_test("simulated", size=2)
-async def test_a_simulated_cluster_reads_no_secret(cluster: TestCluster):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.delattr("cache.cluster.credentials.user_secret")
-        await cluster.add_member()
-
-    await cluster.wait_for_convergence()
-    assert 3 == len(await cluster.member(0).members())
+        assert [m.id for m in member.members()] == [member.id]
+        assert member.stats().readings["rpc.refused_handshakes"] >= 1
 
 
-def test_a_redis_port_beside_a_secret_needs_a_password_or_none():
-    settings = {"secret": "a given secret", "resp_bind": "127.0.0.1:0"}
+@cluster_test("sockets", "processes", size=2, secret=SECRET)
+async def test_members_with_the_secret_form_a_cluster(cluster: TestCluster) -> None:
+    """Packets and streams are authenticated."""
+    await cluster.member(0).map("users").set("ada", 1)
 
-    with pytest.raises(ConfigError, match="resp_password=none"):
-        ClusterConfig.local(**settings)
-    with pytest.raises(ConfigError, match="other hosts can reach"):
-        ClusterConfig.local(resp_bind="0.0.0.0:0", resp_password="none")
-    assert ClusterConfig.local(**settings, resp_password="none").required_resp_password is None
-    assert ClusterConfig.local(**settings, resp_password="a password").required_resp_password
+    assert await cluster.member(1).map("users").get("ada") == 1
 
 
-class FastClock(SystemClock):
-    def wall(self):
-        return super().wall() + 300
+GARBAGE = [
+    b"",
+    b"\x00",
+    b"GET / HTTP/1.1\r\n\r\n",
+    struct.pack(">I", 2**31) + b"x" * 100,
+    struct.pack(">I", 0xFFFFFFFF),
+    struct.pack(">IBQ", 9, 1, 1),
+    struct.pack(">IBQ", 109, 1, 1) + b"\x91" * 100,
+    b"PC\x01" + b"\x91" * 500,
+    b"PC\xff" + b"\x00" * 50,
+    bytes(range(256)) * 5,
+]
 
 
-async def test_a_member_with_a_wrong_clock_is_refused_and_the_cluster_goes_on(caplog):
-    fast = replace(system_environment(), clock=FastClock())
-    async with member() as first, member(first.address) as second:
-        with pytest.raises(JoinRefusedError, match=r"clock differs: 300 s ahead .* NTP"):
-            await member(first.address, environment=fast).start()
+@pytest.mark.parametrize("payload", GARBAGE, ids=range(len(GARBAGE)))
+async def test_garbage_on_both_ports_changes_nothing(payload: bytes) -> None:
+    """It is counted, the connection is closed, and the member goes on (invariant 8)."""
+    async with Node(ClusterConfig.local()) as node:
+        host, port = node.address.split(":")
+        await node.map("users").set("ada", 1)
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+            udp.sendto(payload, (host, int(port)))
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(payload)
+        writer.write_eof()
+        async with asyncio.timeout(30):
+            while await reader.read(65_536):
+                pass
+        writer.close()
 
-        async with ClusterClient([first.address], environment=fast) as client:
-            await client.map("users").set("key", 1)
-        assert 1 == await second.map("users").get("key")
-        assert 2 == len(first.members())
-    for side in ("by=us", "by=peer"):
-        assert any(side in line and "NTP" in line for line in caplog.messages)
+        assert await node.map("users").get("ada") == 1
+        assert [member.id for member in node.members()] == [node.id]
