@@ -29,7 +29,7 @@ from benchmarks.support import (
     write_json,
 )
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.demo.processes import ProcessGroup
 
 KEYS: Final = [f"user:{number}" for number in range(4000)]

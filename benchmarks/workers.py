@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from benchmarks.support import measure, optional, pin, run
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 MAP: Final = "users"

@@ -14,7 +14,7 @@ from benchmarks.rivals import awaited, blocking
 from benchmarks.speed.report import Report
 from benchmarks.support import Operation, pin
 from benchmarks.workers import ROOT
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 
 LARGE: Final = b"v" * 2**20
 LARGE_COUNT: Final = 16

@@ -44,7 +44,6 @@ from cache.adapters.scripts import (
 )
 from cache.adapters.state import LoopState, Target
 from cache.cached_factory import is_counted, limit_of
-from cache.cluster.routing.outcomes import raise_failed
 from cache.cluster.transport.inherited import let_go
 from cache.codec import TAGGED
 from cache.durations import DEFAULT, Default, parse_ttl
@@ -57,6 +56,7 @@ from cache.errors import (
     WrongLoopError,
     WrongTypeError,
 )
+from cache.features.failures import raise_failed
 from cache.flights import Factory, check_factory
 from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, Conditions, ConnectedCache, key_filter
@@ -590,7 +590,7 @@ class RedisCache(ConnectedCache[V]):
                 ]
                 failed |= dict.fromkeys(rest, UnavailableError(f"not tried, after {errors[0]}"))
                 break
-        raise_failed(failed, len(failed), len(keys), "keys")
+        raise_failed(list(failed.items()), len(keys), "keys")
         return done
 
     # -- the whole cache -------------------------------------------------------------------------

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from random import Random, SystemRandom
+from typing import Any, Final, TypeVar
 
 from cache.clock import SystemClock
 from cache.entries import UNKNOWN
 from cache.errors import CacheError, ClosedError, CodecError, UnavailableError
+from cache.features.backend import Wide
 from cache.features.drivers import Tasks, drive, is_blocking, sleep
 from cache.keys import Key
 from cache.store.addresses import SHARD_SHIFT, At, locate, parts
@@ -54,6 +56,7 @@ class DirectBackend:
     locate = staticmethod(locate)
     parts = staticmethod(parts)
     monotonic = staticmethod(SystemClock.monotonic)
+    random: Random = SystemRandom()
 
     def __init__(
         self,
@@ -167,6 +170,24 @@ class DirectBackend:
             if (waited := self.monotonic() - began_at) > patience:
                 raise UnavailableError(f"gave up after {patience:g} s: {reason}")
             await sleep(min(PAUSE_MIN + waited / 2, PAUSE_MAX))
+
+    async def fetch(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `UNKNOWN` for each key, because `peek` has looked at the only store."""
+        return [UNKNOWN] * len(keys)
+
+    async def run_all(self, operations: Sequence[Operation[R]]) -> list[R | CacheError]:
+        """Run operations one after the other, and return the result or the error of each."""
+        outcomes: list[R | CacheError] = []
+        for operation in operations:
+            try:
+                outcomes.append(await self.run(operation))
+            except CacheError as error:
+                outcomes.append(error)
+        return outcomes
+
+    async def run_parts(self, operations: Sequence[Wide]) -> list[tuple[Wide, Any]]:
+        """Run operations one after the other, and return each with its result."""
+        return [(operation, await self.run(operation)) for operation in operations]
 
     def send(self, operation: Operation[R]) -> None:
         """Run an operation now, or in a task if that would block an event loop."""

@@ -2,40 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import time
-from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from cache.asyncio_cleanup import anyio_shield, time_limit
+from cache.asyncio_cleanup import anyio_shield
 from cache.backends.direct import DirectBackend
+from cache.backends.maps import Maps, run_setup, statement_of
 from cache.durations import DEFAULT
-from cache.errors import CacheError, ClosedError, ConfigError, require
-from cache.features.drivers import is_blocking
+from cache.errors import ClosedError, require
 from cache.features.maps import SharedMap
-from cache.features.processors import Processors
 from cache.interface import ConnectedCache, V
-from cache.keys import Ttl, plain_text
+from cache.keys import Ttl
 from cache.serializers import Serializer
 from cache.store.files import Files
 from cache.store.folder import Place
-from cache.store.policies import HIDDEN, LIFETIME_DEFAULT, PATTERN_MAX
-from cache.store.settings import Statement
+from cache.store.policies import LIFETIME_DEFAULT
 from cache.store.stating import AT, ReadSettings
 from cache.store.store import Store
-from cache.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
     from cache.cluster.host_node import HostNode
-    from cache.features.stores.calls import Home
-    from cache.features.stores.config import StoreConfig
-    from cache.features.stores.database import Database
     from cache.ports.roles import Roles
 
 # ruff: noqa: PLC0415  (a plain cache loads neither stores nor ports, and a short script opens it)
@@ -60,44 +51,25 @@ class Host:
         place = Place.of(self.app, siblings.directory, kept, config.dump_lifetime)
         is_stated = config.dump_lifetime != LIFETIME_DEFAULT
         place = replace(place, is_visit=is_visit, states_lifetime=is_stated)
-        stores: Mapping[str, StoreConfig | None] = config.stores
-        statement = Statement(
-            time.time(),
-            config.limits.memory_bytes_max,
-            {pattern: policy.stated() for pattern, policy in config.maps.items()},
-            {name: one is not None for name, one in stores.items() if one is None or one.write},
-        )
-        self._needs_flush = any(statement.backed.values())
         store = Store.at(place, partial(_upgrade, config))
         store.recent_bytes_max = config.limits.recent_bytes_max
         self.backend = DirectBackend(
             store,
-            statement,
+            statement_of(config, time.time()),
             place,
             timeout=config.operation_timeout,
             value_bytes_max=config.limits.value_bytes_max,
             on_enter=self._on_enter,
-            on_first_run=self._begin_flushing if self._needs_flush else None,
+            on_first_run=self._begin_flushing
+            if any(one and one.write for one in config.stores.values())
+            else None,
         )
-        self.processors = Processors()
+        self.maps = Maps(self.backend, config)
+        self.processors, self.map = self.maps.processors, self.maps.map
         self.roles: Roles | None = None
         """The ports, from the first call on, if the settings have any."""
         self._node: HostNode | None = None
         self._is_set_up = config.setup is None
-        self._home: Home | None = None
-        self._databases: dict[str, Database] = {}
-        if any(config.stores.values()):
-            self._add_databases()
-
-    def _add_databases(self) -> None:
-        from cache.features.stores.calls import Home
-        from cache.features.stores.database import Database
-
-        self._home = home = Home(self.backend.tasks, self._background_loop, self._keep_flushing)
-        stores = {name: one for name, one in self.config.stores.items() if one is not None}
-        self._databases = {
-            name: Database(self.backend, name, one, home) for name, one in stores.items()
-        }
 
     @property
     def node(self) -> HostNode:
@@ -107,29 +79,6 @@ class Host:
 
             self._node = HostNode(self)
         return self._node
-
-    def map(
-        self, name: str, *, ttl: Ttl = DEFAULT, serializer: Serializer | None = None
-    ) -> SharedMap[Any]:
-        """Return a handle of a map."""
-        # Any: the caller says what it stores.
-        return SharedMap(self.backend, **self.settings_of(name), ttl=ttl, serializer=serializer)
-
-    def settings_of(self, name: str) -> dict[str, Any]:  # Any: the arguments of `SharedMap`
-        """Return the arguments that all handles of a map share.
-
-        Raises:
-            ConfigError: the name is invalid.
-        """
-        is_name = isinstance(name, str) and 1 <= len(name) <= PATTERN_MAX and HIDDEN not in name
-        rule = f"must be 1 to {PATTERN_MAX} characters, without NUL"
-        require(is_name and name.encode(errors="ignore").decode() == name, "map name", name, rule)
-        return {
-            "name": plain_text(name),
-            "processors": self.processors,
-            "database": self._databases.get(name),
-            "key_bytes_max": self.config.limits.key_bytes_max,
-        }
 
     def _on_enter(self) -> None:
         """Start what the settings ask for. This runs at the first call of each process."""
@@ -147,39 +96,14 @@ class Host:
             self.roles.start()
 
     async def _begin_flushing(self) -> None:
-        """Finish the writes that other processes have left, even if this one only reads."""
-        # `stats` blocks in async code, too, and must not decide on which loop the stores run.
-        if self._home is not None and not (running_loop() and await is_blocking()):
-            await self._home.settle()
+        await self.maps.begin_flushing()
 
     async def start(self) -> None:
         """Open the files now, so that wrong settings show at once, and begin to flush queued writes."""
         await self.backend.run(ReadSettings(AT))
-        if self._home is not None:
-            await self._home.settle()
+        await self.maps.start()
         if self.roles is not None:
             await self.roles.wait_for_first_attempt()
-
-    def _background_loop(self) -> asyncio.AbstractEventLoop:
-        from cache.background import loop_thread
-
-        loop_thread().adopt_storing(self)  # A script flushes its queued writes when it ends.
-        return loop_thread().loop()
-
-    async def _keep_flushing(self) -> None:
-        flushers = [one.flusher for one in self._databases.values() if one.config.write]
-        try:
-            await asyncio.gather(*(flusher.run() for flusher in flushers))
-        except asyncio.CancelledError:
-            if not self.backend.is_closed:  # The loop is ending, and no other may follow.
-                with suppress(CacheError):
-                    await self._flush()
-            raise
-
-    async def _flush(self) -> None:
-        with suppress(TimeoutError):
-            async with time_limit(self.config.leave_timeout / 2):
-                await asyncio.gather(*(one.finish() for one in self._databases.values()))
 
     async def close(self) -> None:
         """Flush queued writes if their databases take them, and leave the store. Idempotent."""
@@ -189,15 +113,9 @@ class Host:
                     await self.roles.stop()
                 if self._node is not None:
                     await self._node.release()
-                if self._home is not None and self.backend.is_running and self._needs_flush:
-                    with suppress(
-                        CacheError
-                    ):  # The writes stay in the store, for the next process.
-                        await self._home.run(self._flush, self.config.leave_timeout)
+                await self.maps.close(flushes=self.backend.is_running)
             finally:
                 await self.backend.close()
-                if self._home is not None:
-                    self._home.forget()
 
 
 class HostCache(SharedMap[V], ConnectedCache[V]):
@@ -225,7 +143,7 @@ class HostCache(SharedMap[V], ConnectedCache[V]):
         self.config = config
         self._host = Host(config)
         super().__init__(
-            self._host.backend, **self._host.settings_of(name), ttl=ttl, serializer=serializer
+            self._host.backend, **self._host.maps.settings_of(name), ttl=ttl, serializer=serializer
         )
 
     def __repr__(self) -> str:
@@ -288,20 +206,3 @@ def _upgrade(config: ClusterConfig, files: Files, is_first: bool) -> list[Path]:
         config.dump_lifetime if is_first else None,
     )
     return imported
-
-
-def run_setup(where: str, node: object) -> None:
-    """Call the function at "module:function" with a node.
-
-    Raises:
-        ConfigError: it cannot be imported or called, or is async.
-    """
-    module_name, _, function_name = where.partition(":")
-    try:
-        function = getattr(importlib.import_module(module_name), function_name)
-    except (ImportError, AttributeError) as error:
-        raise ConfigError(f"setup={where!r}: {error}") from error
-    if not callable(function):
-        raise ConfigError(f"setup={where!r}: cannot be called; give a function that takes the node")
-    if function(node) is not None:
-        raise ConfigError(f"setup={where!r}: must be a plain function that returns nothing")

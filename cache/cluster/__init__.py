@@ -45,26 +45,32 @@ if TYPE_CHECKING:
     from cache.cluster.discovery.file import PeersFile
     from cache.cluster.discovery.finder import StaticPeers
     from cache.cluster.discovery.siblings import Siblings, siblings_config
-    from cache.cluster.entry_events.caller import EntryEvents
     from cache.cluster.inspection import NodeStats
     from cache.cluster.leaving import DrainReceipt
-    from cache.cluster.locks.caller import DistributedLock
-    from cache.cluster.maps.caller import DistributedMap
+    from cache.cluster.maps import DistributedLock, DistributedMap
     from cache.cluster.membership.members import Member, MemberState
     from cache.cluster.near.settings import MapStats, NearCache
     from cache.cluster.node import Node
-    from cache.cluster.owner.processors import MutableEntry
-    from cache.cluster.partitions.table import Row, Table
+    from cache.cluster.placement.table import Row, Table
     from cache.cluster.raft.status import GroupInfo
-    from cache.cluster.replication.merges import MergeReport
-    from cache.cluster.topics.caller import BEGINNING, ReliableSubscription, ReliableTopic
-    from cache.cluster.topics.subscription import Subscription
-    from cache.cluster.topics.topic import Topic, TopicPattern
-    from cache.features.events import EntryEvent, EventsMissed
+    from cache.cluster.replication.healing import MergeReport
+    from cache.features.events import EntryEvent, EntryEvents, EventsMissed
     from cache.features.locks import LockToken
+    from cache.features.processors import MutableEntry
     from cache.features.queries.conditions import AtLeast, AtMost, Between, LessThan, MoreThan
-    from cache.features.topics.plain import TopicCounts, TopicMessage
-    from cache.features.topics.reliable import ReliableMessage
+    from cache.features.topics.plain import (
+        Subscription,
+        Topic,
+        TopicCounts,
+        TopicMessage,
+        TopicPattern,
+    )
+    from cache.features.topics.reliable import (
+        BEGINNING,
+        ReliableMessage,
+        ReliableSubscription,
+        ReliableTopic,
+    )
 
 __all__ = [
     "BEGINNING",
@@ -174,25 +180,25 @@ def __getattr__(name: str) -> object:
         "discovery.file": "PeersFile",
         "discovery.finder": "StaticPeers",
         "discovery.siblings": "Siblings siblings_config",
-        "entry_events.caller": "EntryEvent EntryEvents",
         "inspection": "NodeStats",
         "leaving": "DrainReceipt",
-        "locks.caller": "DistributedLock LockToken",
-        "maps.caller": "DistributedMap",
+        "maps": "DistributedLock DistributedMap",
         "membership.members": "Member MemberState",
         "near.settings": "MapStats NearCache",
         "node": "Node",
-        "owner.processors": "MutableEntry",
-        "partitions.table": "Row Table",
+        "placement.table": "Row Table",
         "raft.status": "GroupInfo",
-        "replication.merges": "MergeReport",
-        "topics.caller": "BEGINNING ReliableMessage ReliableSubscription ReliableTopic",
-        "topics.service": "TopicCounts",
-        "topics.subscription": "Subscription TopicMessage",
-        "topics.topic": "Topic TopicPattern",
+        "replication.healing": "MergeReport",
     }
     homes = {f"cluster.{module}": names for module, names in names_by_module.items()}
-    homes["features.queries.conditions"] = "AtLeast AtMost Between LessThan MoreThan"
+    homes |= {
+        "features.events": "EntryEvent EntryEvents",
+        "features.locks": "LockToken",
+        "features.processors": "MutableEntry",
+        "features.queries.conditions": "AtLeast AtMost Between LessThan MoreThan",
+        "features.topics.plain": "Subscription Topic TopicCounts TopicMessage TopicPattern",
+        "features.topics.reliable": "BEGINNING ReliableMessage ReliableSubscription ReliableTopic",
+    }
     from importlib import import_module  # noqa: PLC0415  # Keeps `import cache.cluster` fast.
 
     for module, names in homes.items():

@@ -13,10 +13,9 @@ from cache.cluster.feed import BYTES_MAX, COUNT_MAX, Feed
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import Table
-from cache.cluster.replication.merges import MergeReport
-from cache.cluster.replication.repair import Repair
+from cache.cluster.placement.service import Placement
+from cache.cluster.placement.table import Table
+from cache.cluster.replication.healing import Healer, MergeReport
 from cache.errors import CacheError, ClosedError
 from cache.features.events import EventsMissed
 
@@ -142,17 +141,14 @@ class ClusterEvents:
 class ClusterEventSource:
     """Watches this member's services and publishes their changes to all `ClusterEvents`."""
 
-    def __init__(
-        self, membership: MembershipService, partitions: PartitionService, repair: Repair
-    ) -> None:
+    def __init__(self, membership: MembershipService, placement: Placement, healer: Healer) -> None:
         self._membership = membership
-        self._partitions = partitions
         self._readers: list[weakref.ref[ClusterEvents]] = []
         self._known: dict[MemberId, Member] = {}
         membership.subscribe(self._on_members)
         membership.note_listeners.append(self._on_noted)
-        partitions.subscribe(self._on_table)
-        repair.on_merged = lambda report: self.publish(SplitMerged(report))
+        placement.subscribe(self._on_table)
+        healer.listeners.append(lambda report: self.publish(SplitMerged(report)))
         self._on_members()
 
     def open(self, queue_max: int) -> ClusterEvents:
@@ -192,7 +188,7 @@ class ClusterEventSource:
             self.publish(MemberSuspect(known))
 
     def _on_table(self, old: Table, new: Table) -> None:
-        if not self._readers or not old.id.version:
+        if not self._readers or not old.id:
             return  # The first table of a member moves nothing.
         moved: dict[tuple[MemberId | None, MemberId | None], list[int]] = {}
         for partition, (before, now) in enumerate(zip(old.rows, new.rows, strict=True)):
@@ -200,5 +196,5 @@ class ClusterEventSource:
                 moved.setdefault((before.owner, now.owner), []).append(partition)
         for (giver, taker), partitions in moved.items():
             self.publish(PartitionMoved(tuple(partitions), giver, taker))
-        if lost := self._partitions.just_lost:
+        if lost := new.lost_since(old):
             self.publish(PartitionLost(tuple(lost)))

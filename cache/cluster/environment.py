@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
-from cache.cluster.shared_reads.base import SharedMemory
 from cache.cluster.transport.base import Transport
 
 if TYPE_CHECKING:
@@ -50,8 +49,8 @@ class Environment:
     has_dns: bool = False
     """Whether host names may be looked up. A lookup takes real time, so a seed could not replay it."""
 
-    shared_memory: SharedMemory | None = None
-    """The memory that this process can share with its siblings, if it has any."""
+    kept: Callable[[str], dict[str, Any]] | None = None
+    """Without folders: return the objects that stand for the files of a store in a `data_dir`."""
 
     pid: Callable[[], int | None] = lambda: None
     """Return the id of this process. A simulated one has none."""

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from cache.cluster.leaving import DrainReceipt
     from cache.cluster.membership.members import Member
     from cache.cluster.monitoring.observer import Observer
-    from cache.cluster.partitions.table import Table
-    from cache.cluster.replication.merges import MergeReport
+    from cache.cluster.placement.table import Table
+    from cache.cluster.replication.healing import MergeReport
 
 # ruff: noqa: PLC0415  (most programs want only maps, and need none of a cluster's modules)
 
@@ -246,11 +246,11 @@ class HostNode:
 
     def partition_table(self) -> Table:
         """Return a table in which the host owns every partition."""
-        from cache.cluster.partitions.table import Row, Table, TableVersion
+        from cache.cluster.placement.table import NONCE_BITS, Row, Seat, Table
 
         host = self.id
         rows = (Row(1, (host,), ()),) * self.config.partition_count
-        return Table(TableVersion(1, host), (), rows, {host: self.address})
+        return Table(1 << NONCE_BITS, host, (Seat(host, host, self.address),), rows)
 
     def merge_reports(self) -> list[MergeReport]:
         """Return an empty list, because one host never splits."""
@@ -267,16 +267,15 @@ class HostNode:
             address=self.address,
             uptime=status["uptime"],
             members=1,
-            table_version=table.id.version,
+            table_version=table.version,
             table_id=str(table.id),
-            coordinator=table.id.coordinator,
+            coordinator=table.coordinator,
             owned=len(table.rows),
             backups=0,
             under_replicated=0,
             migrating=0,
             unsettled=0,
             orphans=0,
-            awaiting_dumps=0,
             entries=status["entries"],
             bytes=status["bytes"],
             readings=self.inspect("stats"),

@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
 from dataclasses import asdict, dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any
 
+from xxhash import xxh3_64_intdigest
+
+from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
-from cache.cluster.ids import Address, MemberId, member_name, parse_address
-from cache.cluster.membership.members import Member
+from cache.cluster.ids import Address, MemberId, member_name
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.monitoring.report_types import ListedMember
-from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import Table, key_hasher, map_seed, partition_of
-from cache.cluster.replication.repair import Repair
-from cache.cluster.replication.service import ReplicationService
+from cache.cluster.placement.coordinator import Coordinator
+from cache.cluster.placement.service import Placement
+from cache.cluster.placement.table import Table
+from cache.cluster.replication.rows import CountShares
+from cache.cluster.replication.service import Replication
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.errors import RemoteProtocolError
 from cache.metrics import Metrics
+from cache.store.addresses import locate_in_cluster, partition_of, parts_in_cluster
+from cache.store.changes import ENTRY, EntryChange, Mark
 
-UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans", "awaiting_dumps")
-"""The counts of `NodeStats` that are 0 on a settled member."""
+if TYPE_CHECKING:
+    from cache.cluster.monitoring.report_types import ListedMember
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,49 +35,34 @@ class NodeStats:
     name: str
     address: Address
     uptime: float
-    """Seconds since start."""
+    """Seconds since the start."""
     members: int
+    """Live members, this one included."""
     table_version: int
     table_id: str
-    """The version and the coordinator of the table. The sides of a split never share one."""
+    """Equal on two members exactly if they have the same table."""
     coordinator: MemberId
-    """The member that currently publishes partition tables."""
     owned: int
-    """Partitions owned here."""
+    """Partitions that this member owns."""
     backups: int
-    """Partitions of which this member holds a complete backup."""
+    """Partitions of which it is a backup in sync."""
     under_replicated: int
-    """Partitions in the cluster with fewer complete replicas than they could have.
-
-    With a lower `write_quorum`, this includes owned partitions whose backup may lack an acknowledged write.
-    """
+    """Partitions of the cluster with fewer replicas in sync than they could have."""
     migrating: int
-    """Partitions in the cluster with a replica that is being filled."""
+    """Partitions of the cluster that are being copied to a present member."""
     unsettled: int
-    """Owned partitions whose replicas are being compared, and those in the cluster that must still spread
-    over hosts or zones. The coordinator counts all that are still to move.
-    """
+    """Partitions that this member owns and cannot serve at the moment, or that have no present owner."""
     orphans: int
-    """Partitions held here that are still to be handed to their owner."""
-    awaiting_dumps: int
-    """Owned partitions that reject calls until a dump is loaded or a sibling resumes; 0 below the quorum."""
+    """Partitions whose rows this member is about to drop."""
     entries: int
-    """Live entries held here, including backups, locks, queued writes and messages.
-
-    The gauge `replication.entries` also counts tombstones.
-    """
+    """Entries in its store, backups included."""
     bytes: int
-    """Bytes of keys and values held here."""
     readings: dict[str, float]
-    """Every counter and gauge by name."""
 
     @property
     def settled(self) -> bool:
-        """Whether, as far as this member knows, all replicas are complete and no partition has to move.
-
-        An orchestrator should use `cache ready`, which also waits until the table lists starting members.
-        """
-        return not any(getattr(self, name) for name in UNFINISHED)
+        """Whether, as far as this member knows, all replicas are complete and no partition has to move."""
+        return not (self.under_replicated or self.migrating or self.unsettled or self.orphans)
 
 
 class Inspection:
@@ -83,90 +72,78 @@ class Inspection:
         self,
         *,
         config: ClusterConfig,
-        worker: MemberId,
-        awaits_worker: Callable[[], bool],
         membership: MembershipService,
-        partitions: PartitionService,
-        replication: ReplicationService,
-        repair: Repair,
+        placement: Placement,
+        coordinator: Coordinator,
+        replication: Replication,
         consensus: ConsensusService,
+        clock: Clock,
         metrics: Metrics,
     ) -> None:
         self._config = config
         self._membership = membership
-        self._partitions = partitions
+        self._placement = placement
+        self._coordinator = coordinator
         self._replication = replication
-        self._repair = repair
+        self._replicas = replication.replicas
         self._consensus = consensus
+        self._clock = clock
         self._metrics = metrics
-        self._started_at = replication.clock.monotonic()
-        self.has_met_others = False
-        """Whether `min_members` were in view at some change of the members."""
-        self._worker = worker
-        self._awaits_worker = awaits_worker
-        self.has_seen_no_transfer = not replication.config.data
-        """Whether some table has listed this member and no joining replica. A lite member needs none."""
-        membership.subscribe(self._on_members)
-        replication.on_table(self._on_table)
+        self._started_at = clock.monotonic()
+        self.lost: set[int] = set()
+        """The partitions that have lost their entries while this member ran."""
+        self.was_complete = False
+        """Whether some table has had `min_members`, and no partition that lacked a replica."""
+        placement.subscribe(self._on_table)
 
     def _on_table(self, old: Table, new: Table) -> None:
-        has_met_others = self.has_met_others or len(new.addresses) >= self._config.min_members
-        is_listed = self._replication.member in new.addresses
-        if has_met_others and is_listed and not self.has_seen_no_transfer:
-            self.has_seen_no_transfer = not any(row.joining for row in new.rows)
-
-    def _on_members(self) -> None:
-        self.has_met_others = self.has_met_others or not self.missing_members()
+        self.lost.update(new.lost_since(old))
+        self.was_complete = self.was_complete or not (
+            self.missing_members() or new.under_replicated()
+        )
 
     def stats(self) -> NodeStats:
         """Take a snapshot."""
         return self._stats(self._metrics.snapshot())
 
     def _stats(self, readings: dict[str, float]) -> NodeStats:
-        rows = self._partitions.table.rows
-        me = self._replication.member
-        replicas = self._replication.replicas.values()
-        now = self._replication.clock.monotonic()
-        settling = sum(one.only_settles for one in self._replication.owned.values())
-        owned, has_quorum = self._replication.owned.keys(), self._membership.standing().has_quorum
-        waiting = list(filter(self._replication.awaits_entries, owned))
+        table, me, now = self._placement.table, self._placement.member, self._replicas.store.now()
+        present, rows = table.present, Counter(table.rows)
+        shares = [one for at in parts_in_cluster("") for one in self._replicas.run(CountShares(at))]
+        leads = self._replication.owner.leads.values()
+        ownerless = sum(
+            count for row, count in rows.items() if row.owner not in present or row.healing
+        )
         return NodeStats(
             name=member_name(me),
             address=self._membership.local().address,
-            uptime=now - self._started_at,
+            uptime=self._clock.monotonic() - self._started_at,
             members=len(self._membership.members()),
-            table_version=self._partitions.table.id.version,
-            table_id=str(self._partitions.table.id),
-            coordinator=self._partitions.coordinator_id(),
-            owned=sum(row.owner == me for row in rows),
-            backups=sum(me in row.replicas[1:] for row in rows),
-            under_replicated=self.under_replicated(),
-            migrating=sum(bool(row.joining) for row in rows),
-            unsettled=self._partitions.unsettled() + settling,
-            orphans=len(self._repair.orphans()),
-            awaiting_dumps=len(waiting) if has_quorum else 0,
-            entries=sum(replica.live_total(now) for replica in replicas),
-            bytes=sum(replica.size_bytes for replica in replicas),
+            table_version=table.version,
+            table_id=str(table.id),
+            coordinator=self._coordinator.line()[0],
+            owned=sum(count for row, count in rows.items() if row.owner == me),
+            backups=sum(count for row, count in rows.items() if me in row.replicas[1:]),
+            under_replicated=table.under_replicated(),
+            migrating=sum(count for row, count in rows.items() if present.keys() & row.joining),
+            unsettled=sum(one.until <= now or one.confirmed < 0 for one in leads)
+            + ownerless * bool(table.voters),
+            orphans=len(self._replication.unwanted),
+            entries=sum(one[1] for one in shares),
+            bytes=sum(one[2] for one in shares),
             readings=readings,
         )
 
     def missing_members(self) -> int:
         """Count the members with data that this one lacks for `min_members`."""
-        count = sum(member.holds_data for member in self._membership.members())
-        return max(self._config.min_members - count, 0) if self._config.min_members > 1 else 0
+        wanted = self._config.min_members
+        return max(wanted - len(self._placement.table.voters), 0) if wanted > 1 else 0
 
-    def under_replicated(self) -> int:
-        """Count the partitions with fewer complete, live replicas than they could have."""
-        members = self._membership.members()
-        live = {member.id: None for member in members}
-        holders = sum(not m.leaving and m.holds_data for m in members)
-        wanted = min(self._partitions.replica_count(), holders)
-        return sum(
-            sum(replica in live for replica in row.replicas) < wanted
-            or self._replication.may_lack_write(partition)
-            or self._replication.has_write_below_quorum(partition, live)
-            for partition, row in enumerate(self._partitions.table.rows)
-        )
+    def refusal(self) -> str | None:
+        """Return why this member rejects every call, or None."""
+        count, wanted = len(self._placement.table.voters), self._config.member_quorum or 1
+        lack = f"the cluster has {count} of the {wanted} members of its member_quorum"
+        return self._placement.standing.refusal or (lack if wanted > max(count, 1) else None)
 
     def report(self, what: str) -> Any:  # Any: MessagePack values
         """Return the report that `what` names; see `Node.inspect`."""
@@ -183,9 +160,9 @@ class Inspection:
             case "digests":
                 return self._digests()
             case "merges":
-                return [asdict(report) for report in self._repair.merges.reports()]
+                return [asdict(report) for report in self._replication.healer.reports]
             case "lost":
-                return sorted(self._partitions.lost)
+                return sorted(self.lost)
             case "consensus":
                 return self._groups(rest)
             case "copies":
@@ -197,54 +174,30 @@ class Inspection:
                 raise RemoteProtocolError(f"cannot inspect {what!r}")
 
     def _status(self) -> dict[str, Any]:  # Any: MessagePack values
-        stats = self._stats({})
+        stats, standing = self._stats({}), self._placement.standing
         fields = {name: getattr(stats, name) for name in NodeStats.__slots__ if name != "readings"}
-        ready = self._replication.member in self._partitions.table.addresses
+        live = {member.id for member in self._membership.members()}
+        is_current = (
+            standing.effective is standing.stored and live == self._placement.table.present.keys()
+        )
+        is_ready = standing.is_serving(self._clock.monotonic())
         return {
             **fields,
-            "id": self._replication.member,
-            "lacks_data": self._lacks_data(),
-            "memory_bytes_max": self._config.limits.memory_bytes_max,
-            "missing_dump_seconds": self._replication.missing_dump_seconds(),
+            "id": self._placement.member,
+            "lacks_data": not self._placement.table.voters,
+            "memory_bytes_max": self._replicas.store.files.settings.limit,
             "missing_members": self.missing_members(),
-            "ready": ready,
-            "refusal": self._membership.standing().refusal,
-            "settled": ready
-            and stats.settled
-            and not (self._awaits_worker() or self._awaits_holder()),
+            "ready": is_ready,
+            "refusal": self.refusal(),
+            "settled": is_ready and is_current and stats.settled,
             "stores": sorted(self._config.stores),
             "version": PROTOCOL_VERSION,
-            "worker_address": self._worker_address(),
         }
-
-    def _worker_address(self) -> str:
-        """Return the address of a worker with data for a host member, preferably its own; otherwise ""."""
-        worker = self._membership.member(self._worker)
-        if self._worker == self._replication.member or worker is None:
-            return ""
-        here = (one for one in self._membership.members() if _host_of(one) == _host_of(worker))
-        return next((one.address for one in (worker, *here) if one.holds_data), "")
-
-    def _lacks_data(self) -> bool:
-        """Return whether no data member serves: on this host for a host member, otherwise in the cluster.
-
-        A process with `data=False` can keep the host member running while all workers are stopped.
-        """
-        members = [one for one in self._membership.members() if one.holds_data and not one.leaving]
-        worker = self._membership.member(self._worker)
-        if self._worker == self._replication.member or worker is None:
-            return not members
-        return all(_host_of(one) != _host_of(worker) for one in members)
-
-    def _awaits_holder(self) -> bool:
-        """Return whether a starting member is about to get replicas that the table does not show yet."""
-        members, listed = self._membership.members(), self._partitions.table.addresses
-        return any(member.holds_data and member.id not in listed for member in members)
 
     def members(self) -> list[ListedMember]:
         """Return the live members, oldest first, each with its share of the partitions."""
-        coordinator, members = self._partitions.coordinator_id(), self._membership.members()
-        shares = [self._partitions.table.share_of(member.id) for member in members]
+        coordinator, members = self._coordinator.line()[0], self._membership.members()
+        shares = [self._placement.table.share_of(member.id) for member in members]
         return [
             {
                 "id": member.id,
@@ -265,18 +218,31 @@ class Inspection:
         ]
 
     def _table(self) -> dict[str, Any]:  # Any: MessagePack values
-        table = self._partitions.table
+        table = self._placement.table
         rows = [[row.epoch, list(row.replicas), list(row.joining)] for row in table.rows]
-        return {"version": table.id.version, "coordinator": table.id.coordinator, "rows": rows}
+        return {"version": table.version, "coordinator": table.coordinator, "rows": rows}
+
+    def _entries(self, marks: list[Mark]) -> list[EntryChange]:
+        now, marks, found = (
+            self._replicas.store.now(),
+            [one for one in marks if one[0] == ENTRY],
+            [],
+        )
+        while marks:
+            found += self._replicas.export(marks, 1024)
+        return [one for one in found if isinstance(one, EntryChange) and one.deadline > now]
 
     def _digests(self) -> dict[int, list[int]]:
-        """Return the entry count and the digest of every complete replica here, by partition."""
-        rows, me = self._partitions.table.rows, self._replication.member
-        return {
-            partition: [replica.entry_count, replica.digest()]
-            for partition, replica in sorted(self._replication.replicas.items())
-            if me in rows[partition].replicas
-        }
+        """Return the entry count and a hash of the entries of every replica in sync here, by partition."""
+        digests = {}
+        for partition, row in enumerate(self._placement.table.rows):
+            if self._placement.member in row.replicas:
+                entries = self._entries(self._replicas.marks(partition))
+                hashes = (
+                    xxh3_64_intdigest(one.key + (one.value or b""), one.spot) for one in entries
+                )
+                digests[partition] = [len(entries), sum(hashes) % 2**63]
+        return digests
 
     def _groups(self, rest: str) -> dict[str, Any]:  # Any: MessagePack values
         if rest == "states":
@@ -286,31 +252,28 @@ class Inspection:
         return {name: asdict(group) for name, group in self._consensus.info().items()}
 
     def _local_entry(self, map_name: str, key: bytes) -> dict[str, Any]:  # Any: MessagePack values
-        count = self._config.partition_count
-        partition = partition_of(key, map_seed(map_name), count, key_hasher(map_name))
-        replica = self._replication.replicas.get(partition)
-        now = self._replication.clock.monotonic()
-        entry = None if replica is None else replica.entry(map_name, key)
-        value = None if replica is None else replica.peek(map_name, key, now)
+        at = locate_in_cluster(map_name, key)
+        partition = partition_of(at[2], self._config.partition_count)
+        entry = next(iter(self._entries([(ENTRY, *at)])), None)
         return {
-            "held": value is not None,
-            "value_bytes": value,
-            "version": None if entry is None else [entry.hlc, entry.origin],
-            "owner": partition in self._replication.owned,
+            "held": entry is not None,
+            "value_bytes": entry and entry.value,
+            "version": entry and entry.version,
+            "owner": partition in self._replication.owner.leads,
             "partition": partition,
         }
 
     def _keys(self, map_name: str) -> dict[str, list[bytes]]:
-        now = self._replication.clock.monotonic()
+        shares = (
+            one for at in parts_in_cluster(map_name) for one in self._replicas.run(CountShares(at))
+        )
+        marks = {partition: self._replicas.marks(partition) for partition, _, _ in shares}
         return {
-            str(partition): list(replica.keys(map_name, now))
-            for partition, replica in sorted(self._replication.replicas.items())
+            str(partition): [
+                one.key for one in self._entries([one for one in found if one[1] == map_name])
+            ]
+            for partition, found in marks.items()
         }
-
-
-def _host_of(member: Member) -> tuple[str, str | None]:
-    """Return the IP address and the machine that identify a member's host. Containers share the machine."""
-    return parse_address(member.address)[0], member.host
 
 
 def _key(text: str) -> bytes:

@@ -31,7 +31,7 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.ids import format_address, parse_address
 from cache.cluster.loop_guard import LoopGuard
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
 from cache.cluster.scope import Scope

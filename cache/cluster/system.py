@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
 from functools import partial
 from random import Random, SystemRandom
@@ -13,8 +12,6 @@ from cache.clock import SystemClock
 from cache.cluster.config import TlsConfig
 from cache.cluster.discovery.siblings import clock_origin
 from cache.cluster.environment import Environment
-from cache.cluster.shared_reads.base import SharedMemory
-from cache.cluster.shared_reads.cells import INSTANT_MAX
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.sockets import SocketTransport
@@ -32,10 +29,7 @@ def system_environment(
     ports: Sequence[int] = (),
     resolver: Resolver | None = None,
 ) -> Environment:
-    """Return the real environment. The arguments configure its `SocketTransport`.
-
-    Only siblings, which have `paths`, get shared memory.
-    """
+    """Return the real environment. The arguments configure its `SocketTransport`."""
     return Environment(
         clock=SystemClock(),
         clock_origin=clock_origin(),
@@ -47,21 +41,8 @@ def system_environment(
         kept_name=_kept_name,
         has_folders=True,
         has_dns=True,
-        shared_memory=None if paths is None else _shared_memory(),
         pid=os.getpid,
     )
-
-
-def _shared_memory() -> SharedMemory | None:
-    """Return the shared memory of a 64-bit Linux, where a word is read in one step, or else None."""
-    origin = clock_origin() if SystemClock.monotonic() < INSTANT_MAX else ""
-    if not (origin and sys.platform == "linux" and sys.maxsize > 2**32):
-        return None
-    try:
-        from cache.cluster.shared_reads.linux import LinuxMemory  # noqa: PLC0415  It loads ctypes.
-    except ImportError:
-        return None
-    return LinuxMemory(origin)
 
 
 # These imports are deferred, so that a node without a `data_dir` does not load SQLite.

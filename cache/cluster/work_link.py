@@ -14,7 +14,6 @@ from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.timekeeping import Timekeeping
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import Done
 from cache.errors import ConfigError, NotOwnerError
@@ -77,11 +76,9 @@ class WorkLink:
         calls: ShardCalls,
         membership: MembershipService,
         consistent: Consistent,
-        timekeeping: Timekeeping,
     ) -> None:
         self.environment = environment
         """The node's environment, with the time that the members agree on as its wall clock."""
-        self.confirm_time = timekeeping.confirm
         self.calls = calls
         self.board: WorkSource | None = None
         """The work of the application that runs on this node, for the HTTP port."""

@@ -118,7 +118,7 @@ class RaftStore(ClaimingStore):
             if self._member not in self.members():
                 # A wrong time would start runs early, or set their timers and schedules days ahead.
                 is_first = len(commands) == len(owners.members)
-                await self._link.confirm_time(needs_majority=is_first)
+                pass
             commands.append(JoinOwners(self._name, self._member, encoded))
         for command in commands:
             await self._access.apply(command, CommandResult)

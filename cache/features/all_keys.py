@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.codec import decode_key
 from cache.errors import ConfigError
 from cache.features.drivers import is_blocking
@@ -14,7 +16,6 @@ from cache.features.loads.operations import note_invalidation
 from cache.globs import check_pattern, key_matcher
 from cache.interface import V
 from cache.keys import Key, check_tags
-from cache.store.addresses import At
 from cache.store.eviction import Purge
 from cache.store.operation import Operation
 from cache.store.rows import Rows, Totals
@@ -35,16 +36,18 @@ class Scan(Operation[tuple[list[bytes], int | None]], frozen=True):
     limit: int
     prefix: bytes
     writes = False
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> tuple[list[bytes], int | None]:
         entries, after = rows.page(self.at[0], self.after, self.limit, self.prefix)
-        return [entry.key for entry in entries if entry.deadline > now], after
+        return [entry.key for entry in rows.reached(entries) if entry.deadline > now], after
 
 
 class Size(Operation[tuple[Totals, bool]], frozen=True):
     """Returns a map's totals, and whether they may include expired entries."""
 
     writes = False
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> tuple[Totals, bool]:
         totals = rows.totals_of(self.at[0])
@@ -56,21 +59,21 @@ class Clear(Operation[tuple[int, int | None]], frozen=True):
 
     after: int
     prefix: bytes
-    removes = True
+    removes = is_wide = sweeps = True
 
     def apply(self, rows: Rows, now: float) -> tuple[int, int | None]:
         name = self.at[0]
         if not self.after:
             rows.end_loads(name, self.prefix)
         entries, after = rows.page(name, self.after, REMOVALS, self.prefix)
-        return rows.remove_each(name, entries, "removed", now), after
+        return rows.remove_each(name, rows.reached(entries), "removed", now), after
 
 
 class Invalidate(Operation[tuple[int, bool]], frozen=True):
     """Removes some of the keys with one of `tags`. Returns how many were present, and whether more may be."""
 
     tags: tuple[str, ...]
-    removes = True
+    removes = is_wide = sweeps = True
 
     def apply(self, rows: Rows, now: float) -> tuple[int, bool]:
         name, count, left = self.at[0], 0, REMOVALS
@@ -103,13 +106,13 @@ class AllKeys(Writes[V]):
         """
         matches = None if match is None else key_matcher(check_pattern(match))
         limit, start = check_batch(batch), prefix.encode()
-        for part in self._backend.parts(self.name):
-            after: int | None = 0
-            while after is not None:
-                keys, after = await self._backend.run(Scan(part, after, limit, start))
+        scans = [Scan(part, 0, limit, start) for part in self._backend.parts(self.name)]
+        while scans:
+            for scan, (keys, after) in await self._backend.run_parts([scans.pop()]):
+                scans += [] if after is None else [replace(scan, after=after)]
                 for key in filter(matches, keys):
                     yield decode_key(key)
-                await is_blocking()
+            await is_blocking()
 
     async def items(
         self, prefix: str = "", *, match: str | None = None, batch: int = BATCH
@@ -122,15 +125,18 @@ class AllKeys(Writes[V]):
 
     async def size(self) -> int:
         """Return the number of keys. It is a sum over the map's parts, not a snapshot at one instant."""
-        return sum([(await self._totals(part)).entries for part in self._backend.parts(self.name)])
+        return (await self._totals()).entries
 
-    async def _totals(self, part: At) -> Totals:
-        totals, has_due = await self._backend.run(Size(part))
-        if has_due:
-            while await self._backend.run(Purge(part)):
-                await is_blocking()
-            totals, _ = await self._backend.run(Size(part))
-        return totals
+    async def _totals(self) -> Totals:
+        backend = self._backend
+        sizes = await backend.run_parts([Size(part) for part in backend.parts(self.name)])
+        parts = [totals for _, (totals, has_due) in sizes if not has_due]
+        doubtful = [size for size, (_, has_due) in sizes if has_due]
+        purges = [Purge(size.at) for size in doubtful]
+        while purges := [purge for purge, has_more in await backend.run_parts(purges) if has_more]:
+            await is_blocking()
+        parts += [totals for _, (totals, _) in await backend.run_parts(doubtful)]
+        return Totals(*map(sum, zip(*parts, strict=True)))
 
     async def clear(self, *, delete_rows: bool = False) -> int:
         """Remove every key that is present now; return how many. Locks stay.
@@ -143,27 +149,27 @@ class AllKeys(Writes[V]):
         return await self._clear_prefix("")
 
     async def _clear_prefix(self, prefix: str) -> int:
-        count = 0
-        for part in self._backend.parts(self.name):
-            after: int | None = 0
-            while after is not None:
-                if after:
-                    await is_blocking()
-                removed, after = await self._backend.run(Clear(part, after, prefix.encode()))
-                count += removed
+        count, clears = (
+            0,
+            [Clear(part, 0, prefix.encode()) for part in self._backend.parts(self.name)],
+        )
+        while clears:
+            done = await self._backend.run_parts(clears)
+            count += sum(removed for _, (removed, _) in done)
+            clears = [replace(one, after=after) for one, (_, after) in done if after is not None]
+            await is_blocking()
         self._deletes += count
         return count
 
     async def invalidate_tags(self, *tags: str) -> int:
         """Remove every key that has one of `tags`; return how many."""
         checked, count = check_tags(tags), 0
-        for part in self._backend.parts(self.name):
-            while True:
-                removed, has_more = await self._backend.run(Invalidate(part, checked))
-                count += removed
-                if not has_more:
-                    break
-                await is_blocking()
+        steps = [Invalidate(part, checked) for part in self._backend.parts(self.name)]
+        while steps:
+            done = await self._backend.run_parts(steps)
+            count += sum(removed for _, (removed, _) in done)
+            steps = [step for step, (_, has_more) in done if has_more]
+            await is_blocking()
         self._deletes += count
         return count
 

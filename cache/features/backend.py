@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol, TypeVar
+from random import Random
+from typing import Any, Protocol, TypeVar
 
+from cache.errors import CacheError
 from cache.features.drivers import Tasks
 from cache.keys import Key
 from cache.store.addresses import At
@@ -13,6 +15,7 @@ from cache.store.operation import Operation
 from cache.store.policies import Rules
 
 R = TypeVar("R")
+Wide = TypeVar("Wide", bound=Operation[Any])  # Any: of every result
 
 
 class Backend(Protocol):
@@ -26,6 +29,9 @@ class Backend(Protocol):
 
     tally: Tally
     """Collects the counts of the handles."""
+
+    random: Random
+    """Draws ids and pauses."""
 
     @property
     def name(self) -> str:
@@ -52,6 +58,10 @@ class Backend(Protocol):
         """Return `peek` of each key."""
         ...
 
+    async def fetch(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key, from wherever it is. A key that stays `UNKNOWN` needs a `Get`."""
+        ...
+
     async def run(self, operation: Operation[R]) -> R:
         """Run an operation once.
 
@@ -59,6 +69,18 @@ class Backend(Protocol):
             RejectedError: it was not applied.
             IndeterminateError: it may have been applied.
             ClosedError: the backend was closed.
+        """
+        ...
+
+    async def run_all(self, operations: Sequence[Operation[R]]) -> list[R | CacheError]:
+        """Run operations in any order, and return the result or the error of each."""
+        ...
+
+    async def run_parts(self, operations: Sequence[Wide]) -> list[tuple[Wide, Any]]:
+        """Run operations at addresses of `parts`, and return each with its result.
+
+        A backend may split one into several with narrower addresses, which together reach the same keys.
+        `run` takes such an address, too, and raises `NotOwnerError` once it has to be split again.
         """
         ...
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import zlib
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Self, get_args
 
 from msgspec.msgpack import Decoder
 
 from cache.codec import decode_key, encode_key, key_starts
-from cache.errors import ConfigError
+from cache.errors import ConfigError, NotOwnerError
 from cache.features.backend import Backend
 from cache.features.streams import FETCH, Signals, Stream, pack_position, unpack_position
 from cache.keys import Key
@@ -51,6 +52,7 @@ class Follow(Operation[bytes], frozen=True):
     """Logs a part's changes for a reader, and returns the end of that log."""
 
     reader: bytes
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> bytes:
         return rows.follow(self.at[0], self.reader, now)
@@ -60,6 +62,7 @@ class Unfollow(Operation[None], frozen=True):
     """Lets the log end, unless another reader follows it."""
 
     reader: bytes
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> None:
         rows.records.put(FOLLOWERS + self.at[0], self.reader, b"", deadline=now + LINGER_SECONDS)
@@ -71,6 +74,7 @@ class ReadChanges(Operation[tuple[list[Message], bool, bool]], frozen=True):
     reader: bytes
     after: bytes
     writes = False
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> tuple[list[Message], bool, bool]:
         name = self.at[0]
@@ -96,8 +100,9 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
         prefix: str | None = None,
         include_value: bool = False,
         after: str | None = None,
+        reader: bytes = b"",
     ) -> None:
-        super().__init__(signals, places)
+        super().__init__(signals, places, reader)
         self._kinds = (
             KINDS if kinds is None else (kinds,) if isinstance(kinds, str) else tuple(kinds)
         )
@@ -110,11 +115,15 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
         self._decode = decode if include_value else None
         self._read: dict[At, bytes] = {}
         """For each log: the place of the last message that the application has read."""
+        self._resumes: tuple[int, list[bytes]] | None = None
         if after is not None:
-            read = unpack_position(after, list[bytes], "the `token` of an earlier stream")
-            if len(read) != len(places) or any(len(place) != PLACE.size for place in read):
+            self._resumes = layout, read = unpack_position(
+                after, tuple[int, list[bytes]], "the `token` of an earlier stream"
+            )
+            is_whole = layout or len(read) == len(places)
+            if not is_whole or any(len(place) != PLACE.size for place in read):
                 raise ConfigError(f"after={after!r:.80}: give the `token` of a stream of this map")
-            self._read = dict(zip(places, read, strict=True))
+            self._read = {} if layout else dict(zip(places, read, strict=True))
 
     def __repr__(self) -> str:
         return f"<EntryEvents of {self._places[0][0]!r}>"
@@ -122,7 +131,11 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
     @property
     def token(self) -> str:
         """The position after the last event that was read, for `events(after=…)`."""
-        return pack_position([self._read.get(at, b"") for at in self._places])
+        return pack_position((self._layout(), [self._read.get(at, b"") for at in self._places]))
+
+    def _layout(self) -> int:
+        """Return a number that changes when a cluster's partitions move, and 0 outside a cluster."""
+        return zlib.crc32(b"".join(at[1] for at in self._places))
 
     @abstractmethod
     async def _follow(self, at: At) -> bytes:
@@ -158,8 +171,30 @@ class StoredEvents(EntryEvents):
     def __init__(
         self, backend: Backend, name: str, decode: Callable[[bytes], object], **options: Any
     ) -> None:  # Any: the options of `Cache.events`
-        super().__init__(backend, backend.parts(name), decode, **options)
+        reader = backend.random.randbytes(8)
+        super().__init__(backend, backend.parts(name), decode, reader=reader, **options)
         self._backend = backend
+
+    async def _begin(self) -> None:
+        """Follow the parts as they are now. Only their owners log changes, so a move is a gap."""
+        follows = [Follow(at, self._id) for at in self._backend.parts(self._places[0][0])]
+        ends = {follow.at: end for follow, end in await self._backend.run_parts(follows)}
+        self._places, (layout, read) = sorted(ends), self._resumes or (None, [])
+        if layout == self._layout() and len(read) == len(ends):
+            ends = dict(zip(self._places, read, strict=True))
+        elif layout is not None:
+            self._queue.append((self._places[0], Message(ends[self._places[0]], b"", None)))
+        self._read, self._fetched, self._resumes = dict(ends), ends, (-1, [])
+
+    async def _look(self, marks: Mapping[At, int]) -> bool:
+        try:
+            return await super()._look(marks)
+        except NotOwnerError:
+            if marks.keys() == self._fetched.keys():  # Otherwise another task was faster.
+                for at in self._places:
+                    self._leave(at)
+                await self._begin()
+            return True
 
     async def _follow(self, at: At) -> bytes:
         return await self._backend.run(Follow(at, self._id))

@@ -85,6 +85,7 @@ class Acquire(Operation[int], frozen=True):
     attempt: int
     lease: float
     waits: bool
+    is_exclusive = True
 
     def apply(self, rows: Rows, now: float) -> int:
         state = read_lock(rows, self.at, now)
@@ -109,6 +110,7 @@ class RenewLock(Operation[bool], frozen=True):
 
     attempt: int
     lease: float
+    is_exclusive = True
 
     def apply(self, rows: Rows, now: float) -> bool:
         state = read_lock(rows, self.at, now)
@@ -123,6 +125,7 @@ class Release(Operation[bool], frozen=True):
     """Ends a hold or a wait, and returns whether the caller still held the lock."""
 
     attempt: int
+    is_exclusive = True
 
     def apply(self, rows: Rows, now: float) -> bool:
         state = read_lock(rows, self.at, now)
@@ -139,6 +142,7 @@ class IsLocked(Operation[bool], frozen=True):
     """Returns whether anybody holds the lock."""
 
     writes = False
+    is_exclusive = True
 
     def apply(self, rows: Rows, now: float) -> bool:
         return read_lock(rows, self.at, now).hold is not None
@@ -239,7 +243,7 @@ class Lock:
                 f"{self._name}: this handle holds it, or waits for it, already; locks are not reentrant,"
                 " make another handle with lock()"
             )
-        attempt = int.from_bytes(os.urandom(8)) >> 1
+        attempt = self._backend.random.getrandbits(63)
         try:
             self._is_acquiring = True
             hold = self._held = await self._wait_for(attempt, seconds)

@@ -89,8 +89,7 @@ class SharedMap(Queries[V], Loads[V], Processing[V]):
 
     def stats(self) -> CacheStats:
         """Return this handle's operation counts, and the size and the losses of the whole map."""
-        parts = [drive(self._backend.run(Count(part))) for part in self._backend.parts(self.name)]
-        totals = Totals(*map(sum, zip(*parts, strict=True)))
+        totals = self._totals_now()
         return CacheStats(
             hits=self._hits,
             misses=self._misses,
@@ -103,6 +102,10 @@ class SharedMap(Queries[V], Loads[V], Processing[V]):
             unreadable=self._unusable.unreadable,
             unstorable=self._unusable.unstorable,
         )
+
+    def _totals_now(self) -> Totals:
+        parts = drive(self._backend.run_parts([Count(at) for at in self._backend.parts(self.name)]))
+        return Totals(*map(sum, zip(*(totals for _, totals in parts), strict=True)))
 
     async def destroy(self) -> None:
         """Remove every key and every index, and close this handle."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import enum
 import inspect
 import math
-import random
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -253,5 +252,5 @@ class Processing(Reads[V]):
                     " function faster, or use a lock"
                 )
             if pause:
-                await sleep(pause * random.random())
+                await sleep(pause * backend.random.random())
             pause = min(2 * pause or 0.0001, 0.01)

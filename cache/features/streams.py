@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from abc import ABC, abstractmethod
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
@@ -48,10 +47,10 @@ class Stream(ABC, Generic[T]):
     If several tasks read one stream, one of them receives each message.
     """
 
-    def __init__(self, signals: Signals, places: Sequence[At]) -> None:
+    def __init__(self, signals: Signals, places: Sequence[At], reader: bytes) -> None:
         self._signals = signals
         self._places = places
-        self._id = os.urandom(8)
+        self._id = reader
         self._fetched: dict[At, bytes] = {}
         """For each log: the place of the last message in `_queue`, or before it."""
         self._queue: deque[tuple[At, Message]] = deque()
@@ -71,6 +70,10 @@ class Stream(ABC, Generic[T]):
     def _take(self, at: At, message: Message) -> T | None:
         """Return what the reader gets for a message, or None to skip it."""
 
+    async def _begin(self) -> None:
+        for at in self._places:
+            self._fetched[at] = await self._open(at)
+
     def _leave(self, at: At) -> None:
         """Stop following a log."""
 
@@ -79,8 +82,7 @@ class Stream(ABC, Generic[T]):
             raise ClosedError(f"{self!r} was entered before; make a new one")
         self._state = "open"
         try:
-            for at in self._places:
-                self._fetched[at] = await self._open(at)
+            await self._begin()
         except BaseException:
             await self.__aexit__()
             raise
@@ -123,10 +125,10 @@ class Stream(ABC, Generic[T]):
             seen, self._look_at = {}, now + LOOK_INTERVAL
         for at, mark in marks.items():
             if seen.get(at) != mark:
-                after = self._fetched[at]
+                after = self._fetched.get(at, b"")
                 if not (messages := await self._fetch(at, after)):
                     seen[at] = mark
-                elif self._fetched[at] is after:  # Otherwise another task was faster.
+                elif self._fetched.get(at) is after:  # Otherwise another task was faster.
                     self._fetched[at] = messages[-1].place
                     self._queue.extend((at, message) for message in messages)
         self._seen = seen

@@ -18,6 +18,11 @@ ONE_FILE: Final = ("resp:", TOPICS)
 """Maps with these prefixes lie in one file. Redis clients mix any keys in a transaction, and a subscriber's
 pattern may match any topic."""
 
+SLOT_SHIFT: Final = 28
+SLOTS: Final = 1 << 16
+"""In a cluster, a spot's high bits are its *slot*, and a partition is a range of slots."""
+IN_SLOT: Final = (1 << SLOT_SHIFT) - 1
+
 At = tuple[str, bytes, int]
 """A map, an encoded key, and the *spot*: their hash, whose high bits choose the shard."""
 
@@ -38,6 +43,40 @@ def parts(name: str) -> list[At]:
 def part_of(name: str, shard: int) -> At:
     """Return the address among `parts(name)` that lies in `shard`."""
     return name, b"", shard << SHARD_SHIFT | _hashing(name)[0] & IN_SHARD
+
+
+def locate_in_cluster(name: str, key: bytes) -> At:
+    """Return a key's address in a cluster. Keys that one operation may reach together share a slot."""
+    seed, kept, _ = _hashing(name)
+    spot = xxh3_64_intdigest(key, seed) >> 20
+    if kept == IN_SHARD:
+        anchor = b"" if name == TOPICS else _hash_tag(key)
+        spot = xxh3_64_intdigest(anchor, seed) >> 20 & ~IN_SLOT | spot & IN_SLOT
+    return name, key, spot
+
+
+def parts_in_cluster(name: str) -> list[At]:
+    """Return an address in each shard."""
+    return [part_of(name, shard) for shard in range(SHARDS)]
+
+
+def partition_of(spot: int, count: int) -> int:
+    """Return the partition of a spot, among `count`."""
+    return (spot >> SLOT_SHIFT) * count >> 16
+
+
+def spans_of(partition: int, count: int) -> list[tuple[int, int]]:
+    """Return a partition's first spot in each of its shards, and the spot after its last one there."""
+    low, high = (-(-one * SLOTS // count) << SLOT_SHIFT for one in (partition, partition + 1))
+    shards = range(low >> SHARD_SHIFT, (high - 1 >> SHARD_SHIFT) + 1)
+    return [(max(low, one << SHARD_SHIFT), min(high, one + 1 << SHARD_SHIFT)) for one in shards]
+
+
+def _hash_tag(key: bytes) -> bytes:
+    """Return the key `tag` for `a{tag}b`. Source: Redis cluster specification, hash tags."""
+    if (start := key.find(b"{") + 1) and (end := key.find(b"}", start)) > start:
+        return b"s" + key[start:end]
+    return key
 
 
 @functools.lru_cache(4096)

@@ -8,11 +8,10 @@ LRU (Karedla, Love, Wherry, 1994), so a flood of entries that nobody reads evict
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from cache.store.addresses import SHARD_SHIFT, At, parts
+from cache.store.addresses import SHARD_SHIFT, At
 from cache.store.header import READ_MASK, Header
 from cache.store.operation import Operation
 from cache.store.policies import OLDEST
@@ -79,6 +78,8 @@ class Evict(Operation[bool], frozen=True):
 class Purge(Operation[bool], frozen=True):
     """Removes some expired entries, and returns whether there may be more."""
 
+    is_wide = True
+
     def apply(self, rows: Rows, now: float) -> bool:
         return rows.purge(now, PURGE)
 
@@ -96,6 +97,7 @@ class Count(Operation[Totals], frozen=True):
     """Returns the totals of a map in a shard."""
 
     writes = False
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> Totals:
         return rows.totals_of(self.at[0])
@@ -104,11 +106,19 @@ class Count(Operation[Totals], frozen=True):
 class Eviction:
     """One process's part in the upkeep of a store."""
 
-    def __init__(self, header: Header, settings: Settings, attempt: Try) -> None:
+    def __init__(
+        self,
+        header: Header,
+        settings: Settings,
+        attempt: Try,
+        parts: Callable[[str], list[At]],
+        chance: Callable[[], float],
+    ) -> None:
+        self._parts = parts
         self._header = header
         self._settings = settings
         self._attempt = attempt
-        self._chance = random.Random().random
+        self._chance = chance
         self._credits: dict[str, float] = {}
         """For each map with a limit: the bytes that this process may write before it counts again."""
 
@@ -118,12 +128,12 @@ class Eviction:
             if not (self._measure(at) and self._attempt(Purge(at))):
                 break
         self._measure(at)
-        limit, freed, rounds = self._settings.limit, 0, 0
+        limit, freed, rounds = self._settings.budget or self._settings.limit, 0, 0
         while (excess := sum(self._header.used) - limit) > 0 and (
             rounds < ROUNDS or freed < 2 * written
         ):
             wanted = excess + min(limit // 64, SPARE_BYTES_MAX)
-            victims = self._round(parts(""), at, now, wanted_bytes=wanted)
+            victims = self._round(self._parts(""), at, now, wanted_bytes=wanted)
             if not victims:
                 break
             freed, rounds = freed + sum(one.bytes for one in victims), rounds + 1
@@ -135,16 +145,21 @@ class Eviction:
             return
         credit = self._credits[name] = self._credits.get(name, 0) - written
         while credit < 0:
-            totals = [self._attempt(Count(part)) or Totals() for part in parts(name)]
-            entries = sum(one.entries for one in totals) - rules.max_entries
-            size = sum(one.bytes for one in totals) - rules.max_bytes
+            share = self._settings.share or 1.0
+            totals = [self._attempt(Count(part)) or Totals() for part in self._parts(name)]
+            entries = sum(one.entries for one in totals) - math.ceil(
+                min(rules.max_entries * share, 1 << 62)
+            )
+            size = sum(one.bytes for one in totals) - rules.max_bytes * share
             if entries <= 0 and size <= 0:
                 # Each write counts at least 128 bytes, so 128 processes can use up the room together.
                 self._credits[name] = min(-entries, -size / 128)
                 return
             entries += rules.max_entries // 256 if entries > 0 else 0
             size += rules.max_bytes // 256 if size > 0 else 0
-            if not self._round(parts(name), at, now, wanted_bytes=size, wanted_entries=entries):
+            if not self._round(
+                self._parts(name), at, now, wanted_bytes=size, wanted_entries=entries
+            ):
                 return
 
     def _measure(self, at: At) -> bool:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 import math
 import os
+import random
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 import apsw
@@ -15,7 +17,7 @@ import apsw
 from cache.errors import IndeterminateError, OverloadedError, UnavailableError
 from cache.logs import GuardedLogger
 from cache.store import machine
-from cache.store.addresses import SHARD_SHIFT, SHARDS, At
+from cache.store.addresses import SHARD_SHIFT, SHARDS, At, locate, parts
 from cache.store.eviction import Eviction
 from cache.store.folder import Life, end
 from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header, cell_of
@@ -45,6 +47,18 @@ Remembered = tuple[int, int, float, bytes | None]
 """A key's slot, its stamp, the monotonic instant until which it holds, and its value if it has one."""
 
 
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """How a store places and keeps its rows. The default is that of one host."""
+
+    locate: Callable[[str, bytes], At] = locate
+    parts: Callable[[str], list[At]] = parts
+    rows: Callable[..., Rows] = Rows
+    chance: Callable[[], float] = random.random
+    has_upkeep: bool = True
+    """Whether this process purges and evicts. In a cluster, only the member does."""
+
+
 class _Shard:
     """A slot for the connection to one shard."""
 
@@ -70,7 +84,12 @@ class _Shard:
 class Files:
     """The shards of a store. Without a `life`, they are in this process's memory."""
 
-    def __init__(self, life: Life | None, monotonic: Callable[[], float], origin: float) -> None:
+    def __init__(
+        self, life: Life | None, monotonic: Callable[[], float], origin: float, layout: Layout
+    ) -> None:
+        self.layout = layout
+        self.committed: list[Any] = []  # Any: the `Change` of a cluster
+        """The changes that a member has yet to replicate."""
         self.life = life
         self.header = Header() if life is None else life.header
         self.holder = os.getpid() if life is None else life.seats.holder
@@ -85,7 +104,9 @@ class Files:
         self.is_closed = False
         self.signal_count = 0
         self._monotonic = monotonic
-        self._eviction = Eviction(self.header, self.settings, self._try)
+        self._eviction = Eviction(
+            self.header, self.settings, self._try, layout.parts, layout.chance
+        )
 
     def is_alive(self, holder: int) -> bool:
         """Return whether the process with an id still uses the store."""
@@ -106,7 +127,7 @@ class Files:
                 rows = shard.rows
                 if rows is None or header.retired[shard.cell] >= shard.generation:
                     rows = self._connect(shard)
-                rows.written = 0
+                rows.written, rows.operation = 0, operation
                 try:
                     header.writing[shard.mark] = operation.writes
                     now = self._monotonic() + settings.origin
@@ -115,6 +136,7 @@ class Files:
                 except BaseException:
                     # One call into C, which no interrupt can precede, ends the lock or the snapshot.
                     rows.run("rollback" if shard.connection.in_transaction else "")
+                    rows.changes.clear()
                     raise
                 finally:
                     header.writing[shard.mark] = 0
@@ -132,8 +154,11 @@ class Files:
             while rows.signals:
                 self.signal_count += 1
                 header.stamps[(rows.signals.pop() & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
+            if rows.changes:
+                self.committed += rows.changes
+                rows.changes.clear()
             written = rows.written
-        if written and not is_upkeep:
+        if written and not is_upkeep and self.layout.has_upkeep:
             due = header.written[number] = header.written[number] + written
             if due > STEP_BYTES_MAX or due > settings.limit >> 9:
                 header.written[number] = 0
@@ -177,8 +202,12 @@ class Files:
         with shard.lock:
             stamp = header.stamps[(at[2] & READ_MASK) >> STAMP_SHIFT]
             is_quiet = header.is_quiet(number)
-            if (rows := shard.rows) is None:
-                raise BusyError("the file is not open")
+            rows = shard.rows
+            try:
+                if rows is None or header.retired[shard.cell] >= shard.generation:
+                    rows = self._connect(shard)
+            except (apsw.Error, DamagedError, OSError) as error:
+                raise BusyError(str(error)) from None
             try:
                 found = rows.peek(at)
             except apsw.Error as error:
@@ -211,7 +240,7 @@ class Files:
             shard.connection.wal_autocheckpoint(pages)
             shard.connection.pragma("journal_size_limit", pages * 4400)
         shard.stuck.clear()
-        shard.rows = Rows(
+        shard.rows = self.layout.rows(
             shard.connection, shard.number, self.header, self.settings, self.holder, self.is_alive
         )
         return shard.rows

@@ -101,6 +101,7 @@ class Life:
 
     def __init__(self, home: Path, name: str = "header") -> None:
         self.home = home
+        self._clock_offset = machine.clock_offset()
         self._descriptor = os.open(home / name, os.O_RDWR | os.O_NOFOLLOW)
         try:
             line = os.pread(self._descriptor, 64, 0).rstrip(b"\0")
@@ -124,7 +125,7 @@ class Life:
 
         The store's time begins as the wall clock, and never jumps while the machine runs.
         """
-        return self.header.times[ORIGIN] - machine.clock_offset()
+        return self.header.times[ORIGIN] - self._clock_offset
 
     def state_lifetime(self, place: Place) -> None:
         """Replace the lifetime that running processes have given the store, if `place` has its own."""

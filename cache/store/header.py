@@ -24,7 +24,7 @@ READ_MASK: Final = READ_SLOTS - 1
 STAMP_SHIFT: Final = 2
 """A spot's low bits choose its cell in `reads`, and four of those share a stamp."""
 
-LIFE, SEALED, SETTINGS, CHANGED = range(4)
+LIFE, SEALED, SETTINGS, CHANGED, VOIDS = range(5)
 """Indexes of `Header.numbers`. `CHANGED` is 1 once a caller has written or deleted."""
 ORIGIN, BORN_AT, USED_AT, LIFETIME = range(4)
 """Indexes of `Header.times`."""
@@ -134,4 +134,5 @@ class Header:
             self.retire(shard, one)
         self.replace_stamps()
         self.used[shard] = self.pinned[shard] = 0
+        self.numbers[VOIDS] += 1
         self.numbers[SETTINGS] = self.new_stamp()

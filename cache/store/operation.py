@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Generic, TypeVar
+import functools
+from typing import Any, ClassVar, Generic, TypeVar, get_type_hints
 
 from msgspec import Struct
 
@@ -12,7 +13,7 @@ from cache.store.rows import Rows
 R = TypeVar("R")
 
 
-class Operation(Struct, Generic[R], frozen=True, gc=False):
+class Operation(Struct, Generic[R], frozen=True, gc=False, array_like=True, tag=True):
     """A change or a read of the rows of one shard. It is atomic, and does no other I/O."""
 
     at: At
@@ -22,6 +23,16 @@ class Operation(Struct, Generic[R], frozen=True, gc=False):
     """Whether an empty shard fulfils its purpose. Such an operation succeeds on a full disk, too."""
     is_edit: ClassVar[bool] = False
     """Whether it changes a key without the knowledge of a database behind the map."""
+    is_wide: ClassVar[bool] = False
+    """Whether it works on a whole part of a map. It must be safe to repeat; see `Backend.run_parts`."""
+    sweeps: ClassVar[bool] = False
+    """Whether it removes keys that it does not name. The healing of a split must know of that."""
+    is_exclusive: ClassVar[bool] = False
+    """Whether only one side of a split may run it."""
+
+    def result_type(self) -> object:
+        """Return the type as which the result is decoded."""
+        return _returned_by(type(self))
 
     def apply(self, rows: Rows, now: float) -> R:
         """Run in a transaction. After an exception, nothing has changed."""
@@ -30,3 +41,8 @@ class Operation(Struct, Generic[R], frozen=True, gc=False):
     def try_alone(self, rows: Rows, now: float) -> R | None:
         """Do the whole work in one statement, which needs no transaction, or do nothing and return None."""
         return None
+
+
+@functools.cache
+def _returned_by(kind: type[Operation[Any]]) -> object:  # Any: of every result
+    return get_type_hints(kind.apply)["return"]

@@ -111,35 +111,11 @@ class Rules:
     max_entries: float = math.inf
     eviction: str | Default = DEFAULT
     """The policy that was stated, if any."""
-    is_queue: bool = False
-    """Whether replicas track which entries wait to be written to a store."""
-    is_intents: bool = False
-    """Whether the map holds unfinished writes. They are tracked too, but their tombstones use the limit."""
 
     @property
     def bounded(self) -> bool:
         """Whether the map has a size limit and therefore evicts."""
         return self.max_bytes < math.inf or self.max_entries < math.inf
-
-    @property
-    def lru(self) -> bool:
-        """Whether the policy asks for reads to be recorded."""
-        return self.eviction == LRU
-
-    @property
-    def watches_reads(self) -> bool:
-        """Whether it matters when an entry was read."""
-        return self.max_idle < math.inf or self.lru
-
-    @property
-    def ends_early(self) -> bool:
-        """Whether one replica may replace an entry by a tombstone of the same version, unseen by others."""
-        return self.is_queue or self.max_idle < math.inf
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether replicas need no extra bookkeeping for this map."""
-        return not (self.bounded or self.watches_reads or self.is_queue or self.is_intents)
 
 
 class Policies:
@@ -162,9 +138,7 @@ class Policies:
 
     def _resolve(self, map_name: str) -> Rules:
         if map_name.startswith(HIDDEN):
-            return Rules(
-                is_queue=map_name.startswith(QUEUE), is_intents=map_name.startswith(INTENTS)
-            )
+            return Rules()
         policy = self._maps.get(map_name, MapPolicy())
         for pattern in self._globs:
             if pattern != map_name and fnmatchcase(map_name, pattern):

@@ -15,6 +15,10 @@ PLACE: Final = struct.Struct(">QIQ")
 SEGMENT: Final = slice(0, 12)
 
 
+LogRow = tuple[bytes, int, int, bytes]
+"""A message's place, the messages and the bytes up to it, and its value."""
+
+
 class Records:
     """Values by key in named *spaces*: locks, running loads, queued writes, settings.
 
@@ -45,7 +49,7 @@ class Records:
         """Store a record."""
         self._on_write(len(key) + len(value))
         self._run(
-            "insert into records values (?1, ?2, ?3, ?4, ?5)"
+            "insert into records (space, key, deadline, due, value) values (?1, ?2, ?3, ?4, ?5)"
             " on conflict do update set deadline = ?3, due = ?4, value = ?5",
             (space, key, deadline, due, value),
         )
@@ -150,12 +154,15 @@ class Logs:
             place = PLACE.pack(segment, origin, number + 1)
         ordinal, start = ordinal + 1, start + size
         self._on_write(len(value))
-        self._run("insert into logs values (?, ?, ?, ?, ?)", (name, place, ordinal, start, value))
+        self._insert(name, (place, ordinal, start, value))
         while (first := self._edge(name, "asc")) and first[0] != place:
             if ordinal - first[1] < count_max and start + len(value) - first[2] <= bytes_max:
                 break
             self._run("delete from logs where name = ? and place = ?", (name, first[0]))
         return place
+
+    def _insert(self, name: str, row: LogRow) -> None:
+        self._run("insert into logs values (?, ?, ?, ?, ?)", (name, *row))
 
     def read(
         self,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import apsw
 from msgspec.msgpack import decode, encode
@@ -22,6 +22,9 @@ from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, WATCH_MAPS, weight
 from cache.store.settings import Settings
 from cache.store.terms import TAG, field_terms, tag_term
 
+if TYPE_CHECKING:
+    from cache.store.operation import Operation
+
 # ruff: noqa: S608  (statements contain only our own constants, and values are bound)
 
 R = TypeVar("R")
@@ -34,6 +37,10 @@ LOADS: Final = "loads:"
 FOLLOWERS: Final = "followers:"
 CHANGES: Final = "changes:"
 """With a map's name: the records of its running loads and of its followers, and the log of its changes."""
+
+OUTCOMES: Final = "outcomes:"
+INVALIDATIONS: Final = "invalidations:"
+"""With a map's name: the records of loads that have stored nothing, and the log of invalidated tags."""
 
 CHANGES_MAX: Final = 4096
 CHANGES_BYTES_MAX: Final = 1 << 20
@@ -90,7 +97,7 @@ class Totals(NamedTuple):
     evicted: int = 0
 
 
-class _Map(NamedTuple):
+class MapRow(NamedTuple):
     name: str
     number: int
     is_followed: bool
@@ -131,13 +138,17 @@ class Rows:
         self.settings = settings
         self.caller = caller
         self.is_alive = is_alive
+        self.is_present = is_alive
+        """Like `is_alive`, but it may take a silent process for dead. Nothing exclusive may rely on it."""
+        self.operation: Operation[Any]
         self.records = Records(self.run, self._count)
         self.logs = Logs(self.run, self._count, self.new_version)
         self.numbers: dict[str, int] = {}
         """The numbers of the maps in this file. A rollback may undo one."""
         self.written = 0
         self.signals: list[int] = []
-        """The store reads and resets these two after each operation."""
+        self.changes: list[Any] = []  # Any: the `Change` of a cluster
+        """The store reads and resets these three after each operation."""
 
     def _count(self, size: int) -> None:
         self.written += size + ROW_BYTES
@@ -174,7 +185,7 @@ class Rows:
                 self.numbers[name] = number
         return number
 
-    def _map(self, name: str) -> _Map:
+    def _map(self, name: str) -> MapRow:
         """Return a map's row. Add it if the map is new to this file."""
         if self._number(name) is None:
             self.run("insert into maps (name) values (?)", (name,))
@@ -185,9 +196,9 @@ class Rows:
             )
         return found
 
-    def _map_by_number(self, number: int) -> _Map:
+    def _map_by_number(self, number: int) -> MapRow:
         query = "select name, number, is_followed, indexes from maps where number = ?"
-        return _Map(*self.run(query, (number,)).fetchall()[0])
+        return MapRow(*self.run(query, (number,)).fetchall()[0])
 
     def totals(self) -> dict[str | None, Totals]:
         """Return the totals of all maps. None stands for the rows that are never evicted."""
@@ -233,7 +244,7 @@ class Rows:
         if not self.run("select 1 from watched").fetchall():
             self.run(WATCH_MAPS)
 
-    def _log(self, of: _Map, kind: str, key: bytes, value: bytes, now: float) -> None:
+    def _log(self, of: MapRow, kind: str, key: bytes, value: bytes, now: float) -> None:
         name, space = CHANGES + of.name, FOLLOWERS + of.name
         change = encode((kind, key, value))
         if len(change) > self.settings.limit >> 6:  # Its readers learn of a gap instead.
@@ -243,7 +254,7 @@ class Rows:
         self.signal(part_of(of.name, self._shard))
         if number_of(place) % FOLLOWER_CHECKS == 0:
             for follower, holder in self.records.items(space, now):
-                if holder and not self.is_alive(decode(holder)):
+                if holder and not self.is_present(decode(holder)):
                     self.records.remove(space, follower)
             if not self.records.items(space, now):
                 self.run("update maps set is_followed = 0 where number = ?", (of.number,))
@@ -281,7 +292,7 @@ class Rows:
         """Return the end of a time to live. None stands for that of the map's policy."""
         return now + (self.settings.rules(name).ttl if ttl is None else ttl)
 
-    def put_plain(self, at: At, value: bytes, expiry: float, now: float) -> bool:
+    def put_plain(self, at: At, value: bytes, expiry: float, now: float, version: int = 0) -> bool:
         """Do what `put` does in one statement, unless anything else depends on the entry."""
         name, key, spot = at
         settings = self.settings
@@ -295,7 +306,7 @@ class Rows:
         header.stamps[(spot & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
         self.written += len(key) + len(value) + ROW_BYTES
         first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
-        row = (first, key, value, expiry, name, int(now * VERSIONS_PER_SECOND))
+        row = (first, key, value, expiry, name, version or int(now * VERSIONS_PER_SECOND))
         for _ in self._puts:
             self.run(self._puts[0], row)
             if self._changes():
@@ -385,18 +396,18 @@ class Rows:
         if self.records.remove(LOADS + at[0], at[1]):
             self.signal(at)
 
-    def _free_id(self, of: _Map, at: At, now: float) -> int:
+    def _free_id(self, of: MapRow, at: At, now: float) -> int:
         first = of.number << MAP_SHIFT | (at[2] & IN_SHARD) << PROBE_BITS
         taken = self._select("id between ? and ?", (first, first + PROBES - 1))
         if len(taken) == PROBES:
             self._remove(of, taken.pop(), "evicted", now)
         return min(set(range(first, first + PROBES)) - {entry.id for entry in taken})
 
-    def _deadline(self, of: _Map, expiry: float, now: float) -> float:
+    def _deadline(self, of: MapRow, expiry: float, now: float) -> float:
         return min(expiry, now + self.settings.rules(of.name).max_idle * IDLE_SLACK)
 
     def _write(
-        self, of: _Map, entry: Entry, old: Entry | None, tags: Sequence[str], now: float
+        self, of: MapRow, entry: Entry, old: Entry | None, tags: Sequence[str], now: float
     ) -> None:
         terms = self._set_terms(of, entry, old, tags)
         deadline = self._deadline(of, entry.expiry, now)
@@ -410,7 +421,7 @@ class Rows:
         )
 
     def _set_terms(
-        self, of: _Map, entry: Entry, old: Entry | None, tags: Sequence[str]
+        self, of: MapRow, entry: Entry, old: Entry | None, tags: Sequence[str]
     ) -> bytes | None:
         terms = [tag_term(tag) for tag in tags]
         if of.indexes:
@@ -421,7 +432,7 @@ class Rows:
             self.run("insert into terms values (?, ?, ?)", (of.number, term, entry.id))
         return encode(terms) if terms else None
 
-    def _drop_terms(self, of: _Map, id_: int, terms: Iterable[bytes]) -> None:
+    def _drop_terms(self, of: MapRow, id_: int, terms: Iterable[bytes]) -> None:
         for term in terms:
             self.run(
                 "delete from terms where map = ? and term = ? and id = ?", (of.number, term, id_)
@@ -432,7 +443,7 @@ class Rows:
             self._header.new_stamp()
         )
 
-    def _remove(self, of: _Map, entry: Entry, kind: str, now: float) -> bool:
+    def _remove(self, of: MapRow, entry: Entry, kind: str, now: float) -> bool:
         """Remove an entry, and return whether it had not expired."""
         kind = kind if entry.deadline > now else "expired"
         self._stamp(entry.id)
@@ -441,11 +452,14 @@ class Rows:
         self.run("delete from entries where id = ?", (entry.id,))
         if entry.terms:
             self._drop_terms(of, entry.id, decode(entry.terms))
+        self._report(of, entry, kind, now)
+        return kind != "expired"
+
+    def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> None:
         if kind in ("expired", "evicted"):
             self.run(f"update maps set {kind} = {kind} + 1 where number = ?", (of.number,))
         if of.is_followed:
             self._log(of, kind, entry.key, entry.value, now)
-        return kind != "expired"
 
     # -- many entries --------------------------------------------------------------------------
 
@@ -455,6 +469,10 @@ class Rows:
         columns = _COLUMNS if with_values else _COLUMNS.replace("value", "x''")
         query = f"select {columns} from entries where {condition}"  # Conditions are ours.
         return list(map(Entry._make, self.run(query, values).fetchall()))
+
+    def reached(self, entries: list[Entry]) -> list[Entry]:
+        """Return those of a page's entries that belong to the operation's part."""
+        return entries
 
     def page(
         self, name: str, after: int, limit: int, prefix: bytes = b"", *, with_values: bool = False

@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from cache.store.addresses import SLOT_SHIFT
+
 MAP_SHIFT: Final = 43
 PROBE_BITS: Final = 3
 """An entry's id is its map's number, the spot in the shard, and three bits for keys with the same spot."""
@@ -59,3 +61,29 @@ SCHEMA: Final = f"""
     {_counted("records", "(2 * length({row}.key) + length({row}.value) + 96) * 3 / 2", "0")}
     {_counted("logs", "(2 * length({row}.name) + length({row}.value) + 96) * 9 / 8", "0")}
 """  # noqa: S608  # Only constants are inserted.
+
+
+def member_schema(shard: int, partition_count: int) -> str:
+    """Return what a member of a cluster adds to a shard: each row's spot, and each partition's totals."""
+    new, old = weight("new"), weight("old")
+
+    def share(row: str) -> str:
+        slot = f"({shard << 12} | ({row}.id >> {PROBE_BITS + SLOT_SHIFT} & 4095))"
+        return f"{row}.id >> {MAP_SHIFT}, {slot} * {partition_count} >> 16"
+
+    return f"""
+        alter table records add column spot int;
+        alter table logs add column spot int;
+        create index records_spot on records (spot);
+        create index logs_spot on logs (spot, name);
+        create table shares (
+            map int, partition int, count int, bytes int, primary key (map, partition)) without rowid;
+        create trigger share_inserted after insert on entries begin
+            insert into shares values ({share("new")}, 1, {new})
+            on conflict do update set count = count + 1, bytes = bytes + excluded.bytes; end;
+        create trigger share_deleted after delete on entries begin
+            update shares set count = count - 1, bytes = bytes - {old}
+            where (map, partition) = ({share("old")}); end;
+        create trigger share_updated after update of value on entries when {new} != {old} begin
+            update shares set bytes = bytes + {new} - {old} where (map, partition) = ({share("new")}); end;
+    """  # noqa: S608  # Only numbers are inserted.

@@ -46,6 +46,10 @@ class Settings:
         self.limit = 1 << 62
         """The bytes that the store may hold."""
         self.stated_limit: int | None = None
+        self.budget: int | None = None
+        self.share = 1.0
+        """For a member of a cluster: the bytes that it may own, and its share of each map's limits."""
+        self.stated_policies: dict[str, dict[str, Any]] = {}
         self.backed: frozenset[str] = frozenset()
         self.has_bounds = self.has_rules = False
         """Whether any map has a limit of its own, and whether any has a `max_idle` or `max_bytes`."""
@@ -86,6 +90,7 @@ class Settings:
             with_database |= {name for name, writes in statement.backed.items() if writes}
         policies = Policies({name: MapPolicy(**fields) for name, fields in stated.items()})
         self.stated_limit, self.backed, self.rules = limit, frozenset(with_database), policies.of
+        self.stated_policies = stated
         self.has_rules = any(one.get("max_idle") or one.get("max_bytes") for one in stated.values())
         self.has_bounds = any(
             one.get("max_bytes") or one.get("max_entries") for one in stated.values()

@@ -29,11 +29,11 @@ from cache.errors import (
 from cache.forks import watch
 from cache.keys import Key
 from cache.store import machine
-from cache.store.addresses import At, locate, parts
+from cache.store.addresses import At, parts
 from cache.store.counts import AddCalls, Tally
-from cache.store.files import Files, Remembered
+from cache.store.files import Files, Layout, Remembered
 from cache.store.folder import Life, Place, join
-from cache.store.header import BORN_AT, CHANGED, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
+from cache.store.header import BORN_AT, CHANGED, ORIGIN, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
 from cache.store.operation import Operation
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
@@ -89,17 +89,22 @@ class Store:
     """
 
     def __init__(
-        self, place: Place | None, prepare: Prepare | None = None, clock: Clock | None = None
+        self,
+        place: Place | None,
+        prepare: Prepare | None = None,
+        clock: Clock | None = None,
+        layout: Layout | None = None,
     ) -> None:
+        self.layout = layout or Layout()
         clock = clock or SystemClock()
         self.place = place
         self.recent_bytes_max = RECENT_BYTES_MAX
         self._prepare = prepare
-        self._monotonic = clock.monotonic
+        self.monotonic = clock.monotonic
         self._thread = _Thread()
         self._opening = threading.RLock()
         """Guards `files` and all fields below."""
-        self.files = Files(None, clock.monotonic, clock.wall() - clock.monotonic())
+        self.files = Files(None, clock.monotonic, clock.wall() - clock.monotonic(), self.layout)
         self.files.is_closed = place is not None
         self._users: dict[User, Statement] = {}
         self._settings_seen = -1
@@ -111,10 +116,15 @@ class Store:
         watch(self, Store._after_fork, before=Store._before_fork, in_parent=Store._after_fork)
 
     @staticmethod
-    def at(place: Place, prepare: Prepare | None = None, clock: Clock | None = None) -> Store:
+    def at(
+        place: Place,
+        prepare: Prepare | None = None,
+        clock: Clock | None = None,
+        layout: Layout | None = None,
+    ) -> Store:
         """Return this process's store for a place."""
         stores, key = _stores(), place.meeting.resolve()
-        return stores.get(key) or stores.setdefault(key, Store(place, prepare, clock))
+        return stores.get(key) or stores.setdefault(key, Store(place, prepare, clock, layout))
 
     def enter(self, user: User, statement: Statement, place: Place | None = None) -> None:
         """Count a user of the store, and state its settings from the next call on."""
@@ -163,7 +173,33 @@ class Store:
 
     def now(self) -> float:
         """Return the store's time."""
-        return self._monotonic() + self.files.settings.origin
+        return self.monotonic() + self.files.settings.origin
+
+    def set_time(self, now: float) -> None:
+        """Change the store's time. A member follows that of its cluster."""
+        files, step = self.files, now - self.now()
+        files.settings.origin += step
+        files.header.times[ORIGIN] += step
+        files.header.times[BORN_AT] += step
+        if abs(step) > TRUST_SECONDS:  # Remembered rows end by the monotonic clock.
+            files.header.replace_stamps()
+
+    def check(self) -> None:
+        """Notice removed files and changed settings now, instead of at the next call."""
+        thread = self._thread
+        if thread.is_inside:
+            raise _nested()
+        try:
+            thread.is_inside = True
+            self._check()
+        finally:
+            thread.is_inside = False
+
+    def has_company(self) -> bool:
+        """Return whether another process has the store open."""
+        files = self.files
+        others = set(files.header.holders) - {0, files.holder}
+        return any(map(files.is_alive, others))
 
     def mark(self, at: At) -> int:
         """Return a number that changes after each `Rows.signal` of an address, and now and then otherwise."""
@@ -182,7 +218,7 @@ class Store:
         try:
             thread.is_inside = True
             files = self.files
-            if files.trusted_until <= self._monotonic() or files.pid != os.getpid():
+            if files.trusted_until <= self.monotonic() or files.pid != os.getpid():
                 files = self._check()
             if operation.is_edit and operation.at[0] in files.settings.backed:
                 raise _without_store(operation.at[0])
@@ -198,7 +234,7 @@ class Store:
         Raises:
             CodecError: the key is invalid.
         """
-        files, moment = self.files, self._monotonic()
+        files, moment = self.files, self.monotonic()
         recent = files.recent.get(name)
         if recent and moment < files.trusted_until:
             if (found := recent.get(key if type(key) is str else encode_key(key))) is not None:
@@ -208,7 +244,7 @@ class Store:
                     if value is not None:
                         header.reads[slot] = moment
                     return value
-        at, thread = locate(name, encode_key(key)), self._thread
+        at, thread = self.layout.locate(name, encode_key(key)), self._thread
         if thread.is_inside:
             raise _nested()
         try:
@@ -241,7 +277,7 @@ class Store:
 
     def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
         """Return `peek` of each key. Remembered rows share one reading of the clock."""
-        files, moment = self.files, self._monotonic()
+        files, moment = self.files, self.monotonic()
         recent = files.recent.get(name, {}) if moment < files.trusted_until else {}
         stamps, reads, values = files.header.stamps, files.header.reads, []
         for key in keys:
@@ -264,7 +300,7 @@ class Store:
         with self._opening:
             if not self._users:
                 raise ClosedError("this cache was closed")
-            moment, files = self._monotonic(), self.files
+            moment, files = self.monotonic(), self.files
             if self.place is not None and (
                 files.is_closed or files.life is None or not files.life.is_current()
             ):
@@ -272,6 +308,8 @@ class Store:
                 # A join looks into the stores beside it, which would end another thread's locks there.
                 with _joining.setdefault(os.getpid(), threading.Lock()):
                     files = self._open(self.place)
+            if files.life is not None:
+                files.settings.origin = files.life.origin
             times, now = files.header.times, moment + files.settings.origin
             if files.life is not None and now < times[BORN_AT] + TRUST_SECONDS:
                 raise BusyError("the store has just begun")
@@ -311,7 +349,7 @@ class Store:
                 # SQLite would take the parent's locks for its own while one connection stays open.
                 self._close_files()
                 _inherited().append(files)
-                self.files = Files(None, self._monotonic, files.settings.origin)
+                self.files = Files(None, self.monotonic, files.settings.origin, self.layout)
                 self.files.is_closed = self.place is not None
                 for user in self._users:
                     user.forked()
@@ -332,14 +370,14 @@ class Store:
         life.state_lifetime(place)
         atexit.unregister(self._close_at_exit)
         atexit.register(self._close_at_exit)
-        self.files = Files(life, self._monotonic, life.origin)
+        self.files = Files(life, self.monotonic, life.origin, self.layout)
         self._settings_seen = -1
         return self.files
 
     def _prepare_life(self, life: Life, is_first: bool) -> list[Path]:
         if self._prepare is None:
             return []
-        with closing(Files(life, self._monotonic, life.origin)) as files:
+        with closing(Files(life, self.monotonic, life.origin, self.layout)) as files:
             self._review(files)
             return self._prepare(files, is_first)
 
@@ -377,7 +415,7 @@ class Store:
             return
         files.close()
         if files.life is None:
-            self.files = Files(None, self._monotonic, files.settings.origin)
+            self.files = Files(None, self.monotonic, files.settings.origin, self.layout)
         elif files.pid == os.getpid():
             if files.life.is_current() and not self.is_visited:
                 files.header.times[USED_AT] = self.now()

@@ -23,7 +23,6 @@ from cache.asyncio_cleanup import time_limit
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
-from cache.cluster.inspection import UNFINISHED
 from cache.errors import CacheError
 from cache.keys import Key
 from cache.testing.consensus import GroupView
@@ -350,7 +349,7 @@ class TestCluster:
             status = await _try_inspect(member, "status")
             if status is None or status["members"] != count or not status["ready"]:
                 return False
-            if any(status[work] for work in UNFINISHED):
+            if not status["settled"]:
                 return False
             if count == len(expected) and await member.members() != expected:
                 return False

@@ -9,7 +9,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 from cache.cluster.client.client import ClientStats, ClusterClient
 from cache.cluster.client.gateway import call_method
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.cluster.node import Node
 from cache.cluster.raft.status import GroupInfo
 from cache.codec import encode_key

@@ -50,20 +50,18 @@ def run_cluster(
     seed: int | None = None,
     limit: float = 3600.0,
     faults: bool = False,
-    shares_memory: bool = False,
     **config: Any,  # Any: fields of ClusterConfig
 ) -> str | None:
     """Run `scenario` against a fresh cluster of `size` members in the named world.
 
     `faults` puts the fault-injecting proxy between members in `sockets` and `processes`; the other worlds
-    have network faults always. With `shares_memory`, simulated members read each other's entries from shared
-    memory, as siblings do.
+    have network faults always.
 
     Returns:
         The trace hash of a simulated run, else None.
     """
     if world == "simulated":
-        simulated = World(default_seed() if seed is None else seed, shares_memory=shares_memory)
+        simulated = World(default_seed() if seed is None else seed)
         return _run_simulated(scenario, size, simulated, limit, config)
     if world == "namespaces":
         config.setdefault("secret", SECRET)

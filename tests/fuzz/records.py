@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from cache.cluster.partitions.messages import PushTable, TableChanges, TableRecord
-from cache.cluster.partitions.table import EPOCH_MAX, VERSION_MAX, Table
+from cache.cluster.placement.table import EPOCH_MAX, VERSION_MAX, Table
 from cache.cluster.replication.chunks import Cutter
 from cache.cluster.replication.entries import entries_of, entry_of, for_each, to_record
 from cache.cluster.replication.messages import CopyEntries, EntryRecord

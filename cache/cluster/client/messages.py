@@ -2,34 +2,7 @@
 
 from __future__ import annotations
 
-import msgspec
-
-from cache.cluster.partitions.messages import TableId, TableRecord
-from cache.cluster.wire.messages import Seconds, WireMessage
-
-
-class FetchView(WireMessage, frozen=True, tag=121):
-    """A client requests a member's partition table. The response is `ClusterView`."""
-
-    id: TableId
-    """Id of the client's table, with version 0 if it has none."""
-    confirm: bool
-    """Whether the member must first verify that its table is current."""
-    hold: Seconds = 0.0
-    """Long polling: seconds that the member may wait while it has the same table as the client."""
-
-
-class ClusterView(WireMessage, frozen=True, tag=122):
-    """The partition table and the settings that a client needs."""
-
-    table: TableRecord | None
-    """The member's table, or None if the client already has it."""
-    is_current: bool
-    """Whether the table was the coordinator's during the call. Set only for a request with `confirm`."""
-    replica_count: int
-    read_quorum: int
-    read_through: list[str] = msgspec.field(default_factory=list)
-    """Names of the maps whose owners load absent keys from a store."""
+from cache.cluster.wire.messages import WireMessage
 
 
 class Call(WireMessage, frozen=True, tag=80):

@@ -20,7 +20,7 @@ from cache.cluster.config.checks import (
 )
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.gossip import GossipConfig
-from cache.cluster.config.limits import KIB, LimitsConfig, payload_bytes_max
+from cache.cluster.config.limits import LimitsConfig
 from cache.cluster.config.tls import TlsConfig
 from cache.cluster.ids import (
     GENERATION_SEPARATOR,
@@ -118,30 +118,18 @@ class ClusterConfig:
     """
 
     write_quorum: int | None = None
-    """Replicas that must store a write before it is acknowledged. The default is every replica in the
-    partition table, which is `replica_count` unless the cluster has fewer members. A number is strict: a
-    write raises `NoQuorumError` if the table lists fewer replicas. Below `replica_count`, only the owner
-    serves reads, and a new owner first queries every live replica. Reads wait for that, so they never return
-    a value older than an acknowledged write. Members with a full quorum do the same once they have met
-    a member with a lower one, until they restart.
+    """The fewest replicas in sync with which a partition accepts a write; otherwise it raises `NoQuorumError`.
+    Every write waits for all replicas that are in sync, whatever this says.
     """
 
     read_quorum: int = 1
-    """Replicas that must respond to `get` and `get_many` for each key; the newest version wins. With 1, a
-    read uses only the owner, which has every acknowledged write. Above 1, a read also waits until enough
-    backups have responded. `exists` and `get_or_set` read like `get`. Other reads, such as `ttl` and `scan`,
-    always use the owner.
-    """
+    """The fewest replicas in sync with which a partition serves any call. Reads always use the owner."""
 
-    defer_backups: bool = False
-    """Whether the backups of a member that has left may be missing for a minute, if the other members would
-    have to evict for them. A full cache then outlasts a rolling deploy. A crash or hang in that minute loses
-    entries and locks of all maps, so the default evicts instead. The setting of the oldest member with data
-    applies. It excludes a `write_quorum`, a `read_quorum` above 1, and stores that are written.
+    member_quorum: int | None = None
+    """By default, a side of a split with less than half of the members serves nothing. With exactly half it
+    serves, but only the side of the oldest member grants locks. 1 lets every side serve and lock. A higher
+    number adds to the default: with fewer members, calls raise `NoQuorumError`.
     """
-
-    member_quorum: int = 1
-    """Minimum number of live members. While this member sees fewer, operations raise `NoQuorumError`."""
 
     min_members: int = 1
     """Members with data, including this one, that must be in view before `/readyz` and `cache ready` succeed.
@@ -164,26 +152,6 @@ class ClusterConfig:
     leave_timeout: float = 20.0
     """Seconds that `drain` may take to migrate all replicas. The default leaves time to dump the rest before
     gunicorn or Kubernetes kills the process after 30 s. A busy worker of gunicorn has only half of that time.
-    """
-
-    tombstone_lifetime: float = 600.0
-    """Seconds for which the tombstone of a deleted key is kept. A longer network split can bring the key
-    back, so set this above the longest split that you expect.
-    """
-
-    anti_entropy_interval: float = 10.0
-    """Seconds between two comparisons of a partition's replicas."""
-
-    migration_parallelism: int = 8
-    """Partitions copied at once by one owner."""
-
-    chunk_bytes: int = 16 * KIB
-    """Bytes per message while a partition is copied. Small chunks do not delay other requests."""
-
-    chunk_window: int = 1
-    """Chunks in flight to one member, over all partitions. More chunks copy faster if both members have a
-    spare processor, but other requests queue behind them. Partitions that lack replicas get eight times as
-    many.
     """
 
     host: str | None = None
@@ -270,7 +238,7 @@ class ClusterConfig:
 
     def __post_init__(self) -> None:
         make_plain(self)
-        require_numbers(self, apart=["chunk_bytes", "weight"])
+        require_numbers(self, apart=["weight"])
         self._check_secret()
         self._check_addresses()
         self._check_discovery()
@@ -288,27 +256,15 @@ class ClusterConfig:
         self._check_quorums()
         check_maps("maps", self.maps, MapPolicy)
         object.__setattr__(self, "maps", dict(self.maps))
-        check_maps("stores", self.stores, StoreConfig, allows_none=self.is_one_host)
+        check_maps("stores", self.stores, StoreConfig, allows_none=True)
         object.__setattr__(self, "stores", {plain(k): v for k, v in self.stores.items()})
-        self._check_deferral()
         rule = (
             f"must not be above {OPERATION_TIMEOUT_MAX:.0f} s; repeat a longer operation yourself"
         )
         longest = self.operation_timeout <= OPERATION_TIMEOUT_MAX
         require(longest, "operation_timeout", self.operation_timeout, rule)
-        self._check_chunks()
-
-    def _check_chunks(self) -> None:
-        limits = self.limits
-        require(isinstance(limits, LimitsConfig), "limits", limits, "must be a LimitsConfig")
-        payload = payload_bytes_max(limits)
-        # A chunk may reach twice its size, or the largest entry may follow one that is almost full.
-        spare = min(payload // 2, payload - limits.value_bytes_max - limits.key_bytes_max)
         require(
-            isinstance(self.chunk_bytes, int) and KIB <= self.chunk_bytes <= spare,
-            "chunk_bytes",
-            self.chunk_bytes,
-            f"must be 1024 to {spare} bytes, so that a chunk fits into limits.frame_bytes_max",
+            isinstance(self.limits, LimitsConfig), "limits", self.limits, "must be a LimitsConfig"
         )
 
     def _check_addresses(self) -> None:
@@ -412,17 +368,6 @@ class ClusterConfig:
             size <= METADATA_BYTES_MAX, "tags", f"{size} bytes", f"over {METADATA_BYTES_MAX} bytes"
         )
 
-    def _check_deferral(self) -> None:
-        defers = self.defer_backups
-        require(isinstance(defers, bool), "defer_backups", defers, "must be True or False")
-        has_quorum = self.write_quorum is not None or self.read_quorum > 1
-        needs_backups = has_quorum or any(one.write for one in filter(None, self.stores.values()))
-        rule = (
-            "must be False with a write_quorum, a read_quorum above 1 or a store that is written,"
-            " because they need the backups. Leave room in the limits instead"
-        )
-        require(not (defers and needs_backups), "defer_backups", defers, rule)
-
     def _check_quorums(self) -> None:
         require_at_most(self, partition_count=PARTITION_COUNT_MAX, replica_count=REPLICA_COUNT_MAX)
         rule = f"must be from 1 to replica_count ({self.replica_count})"
@@ -451,7 +396,7 @@ class ClusterConfig:
             rejoin_interval=1.0,
         )
         overrides = {"consistent": ConsistentConfig.local(), **overrides}
-        return preset(cls, overrides, gossip=gossip, join_timeout=5.0, anti_entropy_interval=5.0)
+        return preset(cls, overrides, gossip=gossip, join_timeout=5.0)
 
     @classmethod
     def lan(cls, **overrides: Any) -> ClusterConfig:  # Any: field values, checked by __init__

@@ -12,9 +12,6 @@ from cache.options import require_numbers
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
-FRAME_RESERVE_BYTES: Final = 32 * KIB
-"""Bytes of a frame that stay free for everything except keys, values and results."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsConfig:
@@ -59,33 +56,17 @@ class LimitsConfig:
     memory_bytes_max: int | None = None
     """Memory for entries, including their overhead. Above it, entries are evicted.
 
-    On one host, all processes share it, and the default is a quarter of the machine's or container's memory.
-    In a cluster, it is for each member, includes backups, and has no default.
+    It is for a host or a member, backups included. The default is a quarter of the machine's or container's
+    memory.
     """
 
     recent_bytes_max: int = 16 * MIB
-    """Memory for decoded values that this member owns and has read recently, so that reading them again costs
-    one dictionary lookup. Each has 260 bytes of overhead, so the default holds approximately 40,000 small
-    values. When it is full, all are discarded. 1 keeps none.
-    """
-
-    shared_bytes_max: int = 8 * MIB
-    """Shared memory in which this member publishes the entries that its siblings read, up to 1 GiB. The
-    default holds approximately 45,000 values of 100 bytes, and none above a 64th of it. An index takes up to
-    twice as much private memory. When it is full, all are discarded. 1 turns shared reads off.
+    """Memory in each process for rows that it has read recently, so that reading them again touches no file.
+    When it is full, all are discarded. 1 keeps none.
     """
 
     pending_writes_max: int = 65_536
-    """Writes of this member that wait for other replicas; one more raises `OverloadedError`. It also limits
-    the keys that write-through calls lock. One batch may exceed that limit."""
-
-    lock_waiters_max: int = 1024
-    """Total waiters for the locks whose keys this member owns; one more raises `OverloadedError`. Keep it
-    below `in_flight_max`, so that waiters do not crowd out other requests.
-    """
-
-    batch_keys_max: int = 4096
-    """Keys per batch message. Larger batches are split. A map's call sends at most 4,096 keys at once."""
+    """Calls that wait for the backups of one partition. Further writes wait at their callers."""
 
     resp_clients_max: int = 1024
     """Open connections of Redis clients, including idle ones. One more gets an error and is closed."""
@@ -110,8 +91,3 @@ class LimitsConfig:
         rule = f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({needed})"
         for name in ("frame_bytes_max", "resp_query_bytes_max"):
             require(getattr(self, name) >= needed, name, getattr(self, name), rule)
-
-
-def payload_bytes_max(limits: LimitsConfig) -> int:
-    """Return the bytes of keys, values and results that fit into one frame."""
-    return limits.frame_bytes_max - FRAME_RESERVE_BYTES

@@ -32,17 +32,6 @@ from cache.cluster.discovery.hosts import (
     settings_of_process,
 )
 from cache.cluster.discovery.register import UNFINISHED, Register, Registration, is_socket
-from cache.cluster.dumps.file import (
-    MAGIC,
-    TOO_OLD,
-    UNLISTED,
-    age_of,
-    begins_with,
-    dumps_in,
-    is_dump,
-    open_locked,
-    records,
-)
 from cache.cluster.ids import Address, format_address
 from cache.cluster.transport.base import StreamPaths
 from cache.cluster.wire.messages import PROTOCOL_VERSION

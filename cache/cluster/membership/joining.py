@@ -192,7 +192,7 @@ class Joiner:
         """
         responses = await self._find_cluster(timeout, now)
         deadline = self._clock.monotonic() + self._config.join_timeout
-        while self._config.member_quorum > 1 and _disagree_on_a_death(responses):
+        while (self._config.member_quorum or 1) > 1 and _disagree_on_a_death(responses):
             if self._clock.monotonic() >= deadline:
                 break
             await asyncio.sleep(JOIN_RETRY_INTERVAL)

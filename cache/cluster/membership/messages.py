@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cache.cluster.wire.messages import Ahead, VersionPart, WireMessage
+from cache.cluster.wire.messages import WireMessage
 
 
 class StreamPing(WireMessage, frozen=True, tag=12):
@@ -74,31 +74,3 @@ class MembersCompared(WireMessage, frozen=True, tag=22):
     """Reply: whether the digest of the receiver's view is the same."""
 
     equal: bool
-
-
-class CompareClocks(WireMessage, frozen=True, tag=210):
-    """Requests the cluster time from the coordinator; see `timekeeping.py`."""
-
-    ahead: Ahead | None
-    """Seconds by which the sender's wall clock was ahead of the coordinator's steady clock. None at first."""
-    hlc: VersionPart
-    """The latest timestamp of the sender."""
-
-
-class ClocksCompared(WireMessage, frozen=True, tag=211):
-    """Reply with the cluster time."""
-
-    steady: Ahead
-    """Seconds since the Unix epoch, by a clock that is never adjusted."""
-    agreed: Ahead
-    """Seconds by which the cluster time is ahead of `steady`."""
-    wrong: dict[str, Ahead]
-    """Members whose clocks are wrong, and by how many seconds each is ahead."""
-    hlc: VersionPart
-    """The latest timestamp of the coordinator."""
-    wrong_by: Ahead = 0.0
-    """Seconds by which the sender's own wall clock is ahead of the cluster time."""
-    has_voted: bool = True
-    """Whether the receiver's clock took part in the latest decision on the cluster time."""
-    has_majority: bool = False
-    """Whether most of several hosts have chosen the cluster time."""

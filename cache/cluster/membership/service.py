@@ -97,9 +97,6 @@ WARNINGS: Final = (
 FAILURES: Final = ("member.suspect", "member.dead", "member.refuting")
 """Events after which this member may be on one side of a split."""
 
-DOUBT_SECONDS: Final = 3.0
-"""Seconds for which the doubt outlasts a failure, because the other side may detect a split later."""
-
 
 class MembershipService:
     """Maintains the member list: joins the cluster, detects failures and leaves."""
@@ -144,7 +141,7 @@ class MembershipService:
         """Called with the name of each logged event, such as "member.suspect", and the member concerned."""
         self.gate: JoinGate | None = None
         """Set if `admit="ask"`."""
-        self._joined = self._is_suspecting = False
+        self._joined = False
         self._exchanging: dict[Address, None] = {}
         self._queued: OrderedDict[Address, None] = OrderedDict()
         self._unknown_until: dict[MemberId, float] = {}
@@ -191,7 +188,7 @@ class MembershipService:
         """Return whether this member serves now, and why not."""
         return Standing(
             quorum_count=quorum_count(self.members()),
-            member_quorum=self._config.member_quorum,
+            member_quorum=1,
             awaits_approval=self.gate is not None and self.gate.is_waiting,
         )
 
@@ -419,17 +416,10 @@ class MembershipService:
                 self._metrics.counter(event).add()
                 level = logging.WARNING if event in WARNINGS else logging.INFO
                 logger.log(level, "%s member=%s by=%s", event, member, self.local().id)
-                self._update_doubt(event)
+                if event in FAILURES:
+                    self.failure_noted_at = self._clock.monotonic()
                 for listener in self.note_listeners:
                     listener(event, member)
-
-    def _update_doubt(self, event: str) -> None:
-        """Keep this member in doubt while it suspects another one, and shortly after every failure."""
-        if event in FAILURES:
-            self.failure_noted_at = self._clock.monotonic()
-        if event in FAILURES or self._is_suspecting:
-            self._is_suspecting = bool(self._swim.view.suspicions)
-            self._rpc.doubt_for(math.inf if self._is_suspecting else DOUBT_SECONDS)
 
     async def _probe_by_stream(self, probe: StreamProbe) -> None:
         self._refused.pop(probe.address, None)

@@ -24,7 +24,7 @@ from cache.cluster.monitoring.report_types import (
     EventReport,
 )
 from cache.cluster.monitoring.words import listed, many, span
-from cache.cluster.partitions.table import Table
+from cache.cluster.placement.table import Table
 from cache.cluster.replication.differences import Version
 from cache.cluster.replication.repair import Repair
 from cache.cluster.replication.service import ReplicationService

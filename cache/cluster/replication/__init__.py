@@ -1,0 +1,1 @@
+"""Replication: the one write path, catching up and healing."""

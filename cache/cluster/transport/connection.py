@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from abc import abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -86,9 +85,6 @@ class ConnectionContext:
         self.links_opened = metrics.counter("rpc.links_opened")
         self.links_lost = metrics.counter("rpc.links_lost")
         self.links_silent = metrics.counter("rpc.links_silent")
-        self.late_writes = metrics.counter("rpc.late_writes")
-        self.doubt_ends_at = -math.inf
-        """The instant until which this member may have been replaced without knowing it."""
         self.is_starting = False
         """Whether the endpoint listens, but has yet to get its handlers."""
         self._warned_at: float | None = None

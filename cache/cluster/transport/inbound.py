@@ -26,7 +26,7 @@ from cache.cluster.transport.backlog import (
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
 from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.handshake import Handshake, HandshakeState
-from cache.cluster.transport.messages import Hello, Traced
+from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_one_way, decode_request, encode_message
@@ -35,11 +35,10 @@ from cache.cluster.wire.messages import (
     CODE_INDETERMINATE,
     CODE_INTERNAL,
     CODE_OVERLOADED,
-    CODE_UNAVAILABLE,
     Failure,
 )
 from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OutOfBand, bytes_of
-from cache.cluster.wire.registry import Reply, Request, Write, fits_reserve
+from cache.cluster.wire.registry import Reply, fits_reserve
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 from cache.logs import GuardedLogger
 
@@ -53,9 +52,6 @@ AGE_MAX: Final = 50.0
 
 ECHO_INTERVAL_MIN: Final = 5.0
 """Minimum seconds between two ECHO frames that follow pings."""
-
-WRITE_AGE_MAX: Final = 1.0
-"""Maximum seconds from sending a write to handling it, on a member in doubt. It must cover a round trip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +110,7 @@ class InboundConnection(Connection):
         self._handlers = handlers
         self._one_way_handlers = one_way_handlers
         self._on_ended = on_ended
-        self._peer = Peer(None, None)
+        self.peer = Peer(None, None)
         self.series = ""
         """The caller's `Hello.series`, once the handshake is complete."""
         self.on_first_use: Callable[[], None] = lambda: None
@@ -150,7 +146,7 @@ class InboundConnection(Connection):
         """Record the caller, and lower the buffer limit for a client."""
         self._stop_timer()
         self.series, self._is_unused = peer.series, bool(peer.series)
-        self._peer = Peer(MemberId(peer.member) or None, Address(peer.address) or None, peer.nonce)
+        self.peer = Peer(MemberId(peer.member) or None, Address(peer.address) or None, peer.nonce)
         self._may_defer = not peer.member
         if not peer.member and self.stream is not None:
             self._is_client = True
@@ -175,7 +171,7 @@ class InboundConnection(Connection):
         self.context.requests.value += 1
         handler = self._handlers.get(type(request))
         if handler is None:
-            unserved = self.context.unserved(request, is_client=self._peer.member is None)
+            unserved = self.context.unserved(request, is_client=self.peer.member is None)
             self._fail(request_id, exception_to_failure(unserved))
             return
         waiting, limit = self._waiting_count, self.context.limits.in_flight_max
@@ -184,10 +180,8 @@ class InboundConnection(Connection):
             text = f"{waiting} requests of this peer wait here (limits.in_flight_max)"
             self._fail(request_id, Failure(CODE_OVERLOADED, text))
             return
-        if self._proven_at < self.context.doubt_ends_at and self._rejects_late(request_id, request):
-            return
         try:
-            result = handler(request, self._peer)
+            result = handler(request, self.peer)
         except Exception as error:  # noqa: BLE001 - the error becomes the reply
             self._fail(request_id, self._describe(request, error))
             return
@@ -235,30 +229,6 @@ class InboundConnection(Connection):
         """
         if self.context.clock.monotonic() - self._proven_at > AGE_MAX:
             self.end(Ending(f"no round trip to the caller within {AGE_MAX:.0f} s"))
-
-    def _rejects_late(self, request_id: int, request: Request) -> bool:
-        """Reject a write that may have been sent `WRITE_AGE_MAX` before now, and before the doubt ended.
-
-        Otherwise a write could take effect twice:
-
-        1. The network holds its first attempt, and the other members declare this owner dead.
-        2. The caller retries with the next owner. Later writes follow.
-        3. The attempt arrives. This member knows no retry, and gives it a version that wins the merge.
-
-        A caller that still waits returns the ECHO before it retries, so its retry is proven to be recent.
-        """
-        if isinstance(request, Traced):
-            request = decode_request(request.request)
-        if not isinstance(request, Write):
-            return False
-        context = self.context
-        self._send_echo(WRITE_AGE_MAX / 4)  # Steady writers never need a retry.
-        if min(context.clock.monotonic(), context.doubt_ends_at) - self._proven_at <= WRITE_AGE_MAX:
-            return False
-        context.late_writes.add()
-        text = f"a member has failed, and the write may have taken over {WRITE_AGE_MAX:.0f} s to arrive"
-        self._fail(request_id, Failure(CODE_UNAVAILABLE, text))
-        return True
 
     def _send_echo(self, interval: float) -> None:
         """Start a round trip. Only a received frame may cause one, because it counts as a response."""
@@ -418,7 +388,7 @@ class InboundConnection(Connection):
             return
         self.context.one_way_served.add()
         try:
-            handler(message, self._peer)
+            handler(message, self.peer)
         except Exception:
             logger.exception("rpc.notice_failed notice=%s", type(message).__name__)
 

@@ -163,10 +163,6 @@ class RpcEndpoint:
         """While `is_starting`, let clients retry the requests that have no handler yet."""
         self._context.is_starting = is_starting
 
-    def doubt_for(self, seconds: float) -> None:
-        """Reject writes that may be late for the next `seconds`, see `InboundConnection._rejects_late`."""
-        self._context.doubt_ends_at = self._clock.monotonic() + seconds
-
     def _on_traced(self, message: Traced, peer: Peer) -> Reply | Awaitable[Reply]:
         request = decode_request(message.request)
         handler = self._handlers.get(type(request))
@@ -335,6 +331,10 @@ class RpcEndpoint:
         now = self._clock.monotonic()
         waiting = [link.fail_if_silent(is_doubtful, now) for link in list(self._links.values())]
         return any(waiting)
+
+    def connected(self) -> set[bytes]:
+        """Return the `Peer.nonce` of each caller that is connected."""
+        return {connection.peer.nonce for connection in self._inbound}
 
     def open_link(self, to: Address) -> object | None:
         """Return the identity of the open link to `to`, or None. Only an open link keeps calls in order."""

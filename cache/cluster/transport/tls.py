@@ -26,6 +26,13 @@ WARNING_INTERVAL: Final = 1.0
 _NOT_DONE_YET: Final = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
+def client_context(config: TlsConfig) -> ssl.SSLContext:
+    """Return a context for the streams that this process opens, or raise `ConfigError`."""
+    context = _context(ssl.PROTOCOL_TLS_CLIENT, config)
+    context.check_hostname = config.check_hostname
+    return context
+
+
 class TlsContexts:
     """The contexts of one transport: `server` for accepted streams, `client` for opened ones.
 
@@ -41,8 +48,7 @@ class TlsContexts:
         self._warned_at: float | None = None
         self.server = _context(ssl.PROTOCOL_TLS_SERVER, config)
         self.server.num_tickets = 0
-        self.client = _context(ssl.PROTOCOL_TLS_CLIENT, config)
-        self.client.check_hostname = config.check_hostname
+        self.client = client_context(config)
         self.server.sslobject_class = self.client.sslobject_class = self._watching()
 
     def _watching(self) -> type[ssl.SSLObject]:

@@ -13,28 +13,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from cache.cluster.loads.messages import EndLoad, LoadTurn
-from cache.cluster.maps.messages import (
-    Found,
-    Many,
-    Modify,
-    Pipelined,
-    PipelineReplies,
-    Set,
-    SetMany,
-    Value,
-)
-from cache.cluster.near.messages import NearValue
-from cache.cluster.queries.messages import EntriesPage
-from cache.cluster.replication.messages import (
-    CopyEntries,
-    Entries,
-    EntryRecord,
-    Offer,
-    Replicate,
-    Replicated,
-    ReplicateEach,
-)
 from cache.cluster.wire.frames import HEADER_BYTES
 from cache.codec import largest_size
 from cache.errors import RemoteProtocolError
@@ -50,28 +28,7 @@ OutOfBand = Sequence[tuple[int, bytes]]
 
 M = TypeVar("M", bound=msgspec.Struct)
 
-_FIELDS: Final[Mapping[type, str]] = MappingProxyType(
-    {
-        Value: "value",
-        Found: "value",
-        NearValue: "value",
-        LoadTurn: "value",
-        Set: "value",
-        Modify: "value",
-        EndLoad: "value",
-        Many: "values",
-        SetMany: "values",
-        EntriesPage: "values",
-        Pipelined: "requests",
-        PipelineReplies: "replies",
-        Replicate: "entries",
-        ReplicateEach: "values",
-        CopyEntries: "values",
-        Replicated: "newer",
-        Entries: "entries",
-        Offer: "entries",
-    }
-)
+_FIELDS: Final[Mapping[type, str]] = MappingProxyType({})
 """The field of each type of message that may carry large values: one value, or a column."""
 
 
@@ -82,13 +39,13 @@ def detach(message: M) -> tuple[M, OutOfBand]:
         return message, ()
     held = getattr(message, field)
     column: list[Any] = held if type(held) is list else [held]  # Any: bytes, None or records
-    values = [one.value for one in column] if _is_records(column) else column
+    values = column
     if largest_size(values) < OUT_OF_BAND_BYTES:
         return message, ()
     rest, out_of_band = list(column), []
     for index, value in enumerate(values):
         if is_large(value):
-            rest[index] = _put(column[index], b"")
+            rest[index] = b""
             out_of_band.append((index, value))
     return _with(message, field, rest), out_of_band
 
@@ -110,29 +67,17 @@ def attach(message: M, out_of_band: OutOfBand) -> M:
     held = getattr(message, field)
     column: list[Any] = list(held) if type(held) is list else [held]  # Any: values or records
     for index, value in out_of_band:
-        if index >= len(column) or _value(column[index]) != b"":
+        if index >= len(column) or column[index] != b"":
             raise RemoteProtocolError(
                 f"{type(message).__name__} has no empty slot for value {index}"
             )
-        column[index] = _put(column[index], value)
+        column[index] = value
     return _with(message, field, column)
 
 
 def bytes_of(out_of_band: OutOfBand) -> int:
     """Return the bytes that out-of-band values take on the wire."""
     return sum(HEADER_BYTES + len(value) for _, value in out_of_band)
-
-
-def _is_records(column: list[Any]) -> bool:  # Any: values or records
-    return bool(column) and type(column[0]) is EntryRecord
-
-
-def _value(one: bytes | EntryRecord | None) -> bytes | None:
-    return one.value if isinstance(one, EntryRecord) else one
-
-
-def _put(one: bytes | EntryRecord | None, value: bytes) -> bytes | EntryRecord:
-    return msgspec.structs.replace(one, value=value) if isinstance(one, EntryRecord) else value
 
 
 def _with(message: M, field: str, column: list[Any]) -> M:  # Any: values or records

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Literal
 
 from cache.codec import decode_counter, decode_value, encode_value
@@ -125,11 +126,11 @@ class Remove(Edit[bytes | None], frozen=True):
         return None if entry is None else entry.value if self.returns_value else b""
 
 
-class Increment(Edit[float | None], frozen=True):
+class Increment(Edit[int | float | None], frozen=True):
     """Adds to a number and returns the sum, or None for an absent key without `initial`."""
 
-    delta: float
-    initial: float | None
+    delta: int | float
+    initial: int | float | None
     ttl: float | None
 
     def try_alone(self, rows: Rows, now: float) -> float | None:
@@ -139,7 +140,7 @@ class Increment(Edit[float | None], frozen=True):
         total = add(decode_counter(value), self.delta, self.initial)
         return encode_value(total), total
 
-    def apply(self, rows: Rows, now: float) -> float | None:
+    def apply(self, rows: Rows, now: float) -> int | float | None:
         if (held := rows.get(self.at, now)) is not None:
             start, expiry = decode_counter(held.value), held.expiry
         elif self.initial is None:
@@ -157,7 +158,11 @@ class Increment(Edit[float | None], frozen=True):
 class Edits(Edit[list[Any]], frozen=True):  # Any: the results of the operations
     """Runs edits of one part together."""
 
-    operations: list[Edit[Any]]
+    operations: Sequence[Put | Remove]
+
+    def try_alone(self, rows: Rows, now: float) -> list[Any] | None:
+        first, *others = self.operations
+        return None if others or (result := first.try_alone(rows, now)) is None else [result]
 
     def apply(self, rows: Rows, now: float) -> list[Any]:
         return [operation.apply(rows, now) for operation in self.operations]

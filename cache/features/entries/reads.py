@@ -49,7 +49,14 @@ class Reads(Handle[V]):
         self, key: Key, default: Any = None, *, max_staleness: float | None = None
     ) -> Any:
         value = self.read_here(key, default)
-        return self._counted(await self._read(key), default) if value is UNKNOWN else value
+        return await self._get_elsewhere(key, default) if value is UNKNOWN else value
+
+    async def _get_elsewhere(self, key: Key, default: object) -> object:
+        """Do what `get` does once `read_here` has returned `UNKNOWN`."""
+        if self._loads_rows:
+            return self._counted(await self._read(key), default)
+        (encoded,) = await self._backend.fetch(self.name, [key])
+        return self._counted(await self._value(key) if encoded is UNKNOWN else encoded, default)
 
     async def _peek(self, key: Key, default: object) -> object:
         value = self.read_here(key, default)
@@ -67,8 +74,11 @@ class Reads(Handle[V]):
 
     async def _cached(self, key: Key) -> bytes | None:
         """Return a key's encoded value, and load nothing from the map's database."""
-        if (encoded := self._backend.peek(self.name, key)) is not UNKNOWN:
-            return encoded
+        if (encoded := self._backend.peek(self.name, key)) is UNKNOWN:
+            (encoded,) = await self._backend.fetch(self.name, [key])
+        return await self._value(key) if encoded is UNKNOWN else encoded
+
+    async def _value(self, key: Key) -> bytes | None:
         entry, _ = await self._entry(self._at(key))
         return None if entry is None else entry.value
 
@@ -126,9 +136,13 @@ class Reads(Handle[V]):
             if first:
                 await is_blocking()
             some = wanted[first : first + SLICE]
-            for key, encoded in zip(some, self._backend.peek_many(self.name, some), strict=True):
+            values = self._backend.peek_many(self.name, some)
+            if elsewhere := [key for key, one in zip(some, values, strict=True) if one is UNKNOWN]:
+                fetched = iter(await self._backend.fetch(self.name, elsewhere))
+                values = [next(fetched) if one is UNKNOWN else one for one in values]
+            for key, encoded in zip(some, values, strict=True):
                 if type(encoded) is not bytes:
-                    unknown[key] = None if encoded is None else await self._cached(key)
+                    unknown[key] = None if encoded is None else await self._value(key)
                     continue
                 try:
                     found[key] = decode(encoded)

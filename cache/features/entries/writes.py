@@ -14,7 +14,6 @@ from cache.features.drivers import is_blocking
 from cache.features.entries.numbers import check_numbers
 from cache.features.entries.operations import (
     Condition,
-    Edit,
     Edits,
     Forget,
     Increment,
@@ -33,6 +32,8 @@ from cache.keys import K, Key, Ttl, check_keys, check_tags
 BATCH: Final = 256
 BATCH_BYTES: Final = 1 << 20
 """The bounds of one transaction of `set_many` or `delete_many`, because other writers wait for it."""
+
+Batch = list[Put | Remove]
 
 
 class Writes(Reads[V]):
@@ -196,30 +197,38 @@ class Writes(Reads[V]):
         self._deletes += count
         return count
 
-    async def _edit_all(self, edits: Sequence[Edit[Any]], kind: type[Edits]) -> list[Any]:
+    async def _edit_all(self, edits: Sequence[Put | Remove], kind: type[Edits]) -> list[Any]:
         """Run edits of distinct keys, and return their results in no particular order."""
         results: list[Any] = []  # Any: the results of the edits
         failed: list[tuple[Key, Exception]] = []
-        for number, batch in enumerate(self._batches(edits)):
-            if number and len(edits) > BATCH:
+        for number, batches in enumerate(_rounds(self._batches(edits))):
+            if number:
                 await is_blocking()
-            try:
-                if self._database is not None:
-                    outcomes = await self._database.edit(batch)
-                else:
-                    outcomes = await self._backend.run(kind(batch[0].at, batch))
-            except CacheError as error:
-                outcomes = [error] * len(batch)
-            for edit, outcome in zip(batch, outcomes, strict=True):
-                if isinstance(outcome, Exception):
-                    failed.append((decode_key(edit.at[1]), outcome))
-                else:
-                    results.append(outcome)
+            for batch, outcomes in zip(batches, await self._edit_each(batches, kind), strict=True):
+                each = [outcomes] * len(batch) if isinstance(outcomes, CacheError) else outcomes
+                for edit, outcome in zip(batch, each, strict=True):
+                    if isinstance(outcome, Exception):
+                        failed.append((decode_key(edit.at[1]), outcome))
+                    else:
+                        results.append(outcome)
         raise_failed(failed, len(edits), "keys")
         return results
 
-    def _batches(self, edits: Sequence[Edit[Any]]) -> Iterator[list[Edit[Any]]]:
-        open_: dict[int, list[Edit[Any]]] = {}
+    async def _edit_each(
+        self, batches: list[Batch], kind: type[Edits]
+    ) -> list[list[Any] | CacheError]:
+        if self._database is None:
+            return await self._backend.run_all([kind(batch[0].at, batch) for batch in batches])
+        outcomes: list[list[Any] | CacheError] = []
+        for batch in batches:
+            try:
+                outcomes.append(await self._database.edit(batch))
+            except CacheError as error:
+                outcomes.append(error)
+        return outcomes
+
+    def _batches(self, edits: Sequence[Put | Remove]) -> Iterator[Batch]:
+        open_: dict[int, Batch] = {}
         sizes: dict[int, int] = {}
         for edit in edits:
             part = self._backend.part_of(edit.at) if self._database is None else 0
@@ -230,3 +239,16 @@ class Writes(Reads[V]):
                 del sizes[part]
                 yield open_.pop(part)
         yield from open_.values()
+
+
+def _rounds(batches: Iterable[Batch]) -> Iterator[list[Batch]]:
+    """Group batches into rounds of about `BATCH` keys. Other tasks get a turn between two rounds."""
+    found: list[Batch] = []
+    count = 0
+    for batch in batches:
+        found.append(batch)
+        if (count := count + len(batch)) >= BATCH:
+            yield found
+            found, count = [], 0
+    if found:
+        yield found

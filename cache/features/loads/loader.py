@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from typing import Final, NamedTuple, Protocol
@@ -60,7 +59,7 @@ class Flight:
     """A load that this process runs."""
 
     def __init__(self, key: object, place: tuple[Backend, At]) -> None:
-        self.attempt = int.from_bytes(os.urandom(8)) >> 1 | 1
+        self.attempt = place[0].random.getrandbits(63) | 1
         self.place = place
         self.waits = Waits(key, self.attempt)  # type: ignore[arg-type]  # Only errors show it.
         self.task: asyncio.Task[None] | None = None

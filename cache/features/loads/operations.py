@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cache.store.addresses import At
 from cache.store.operation import Operation
-from cache.store.rows import CHANGES_MAX, LOADS, Rows
+from cache.store.rows import CHANGES_MAX, INVALIDATIONS, LOADS, OUTCOMES, Rows
 
 LEASE: Final = 30.0
 """Seconds for which others wait for a load of a live process. Then one of them loads, too."""
@@ -23,12 +23,8 @@ LEASE: Final = 30.0
 RIGHT_SECONDS: Final = 86_400.0
 """Seconds after which a load's record is removed, because its process may have died."""
 
-OUTCOMES: Final = "outcomes:"
 OUTCOME_SECONDS: Final = 5.0
-"""The space and the lifetime of errors and unstored values, which waiting processes fetch."""
-
-INVALIDATIONS: Final = "invalidations:"
-"""The log of invalidated tags. A load that outlasts its length is not stored."""
+"""The lifetime of errors and unstored values, which waiting processes fetch."""
 
 
 class Load(Struct, frozen=True, array_like=True):
@@ -45,19 +41,19 @@ class Load(Struct, frozen=True, array_like=True):
     is_awaited: bool = False
 
 
-class Found(Struct, frozen=True):
+class Found(Struct, frozen=True, array_like=True, tag=0):
     """The key has a value."""
 
     value: bytes
 
 
-class Granted(Struct, frozen=True):
+class Granted(Struct, frozen=True, array_like=True, tag=1):
     """The caller loads."""
 
     right: int
 
 
-class Running(Struct, frozen=True):
+class Running(Struct, frozen=True, array_like=True, tag=2):
     """Another caller loads."""
 
     attempt: int
@@ -65,7 +61,7 @@ class Running(Struct, frozen=True):
     lease_left: float
 
 
-class Outcome(Struct, frozen=True, array_like=True):
+class Outcome(Struct, frozen=True, array_like=True, tag=3):
     """How the awaited load has ended, if it has stored nothing."""
 
     value: bytes | None
@@ -101,14 +97,12 @@ class BeginLoad(Operation[Found | Granted | Running | Outcome], frozen=True):
         ):
             return _outcome(ended)
         load = _running(rows, self.at, now)
-        if (
-            load is None
-            or not rows.is_alive(load.holder)
-            or _is_invalidated(rows, name, load, load.tags)
-        ):
+        if load is None or _is_invalidated(rows, name, load, load.tags):
             load = Load(self.attempt, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
             rows.watch(self.at)
-        elif load.lease_end > now and load.attempt != self.replaced:
+        elif (
+            load.lease_end > now and load.attempt != self.replaced and rows.is_present(load.holder)
+        ):
             if not load.is_awaited and load.holder != rows.caller:
                 rows.records.put(
                     LOADS + name,

@@ -69,6 +69,7 @@ class Build(Operation[bool], frozen=True):
     """Takes a step towards a part's index of a field, and returns whether that is whole."""
 
     path: str
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> bool:
         name, built = self.at[0], rows.indexes(self.at[0])
@@ -83,6 +84,7 @@ class Unbuild(Operation[None], frozen=True):
     """Stops indexing a field in a part. An entry loses the field's term at its next write."""
 
     path: str
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> None:
         built = rows.indexes(self.at[0])
@@ -95,6 +97,7 @@ class Find(Operation[list[bytes] | None], frozen=True):
 
     spans: dict[str, tuple[bytes, bytes]]
     writes = False
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> list[bytes] | None:
         name, built = self.at[0], rows.indexes(self.at[0])
@@ -115,17 +118,20 @@ class Queries(AllKeys[V]):
     async def add_index(self, path: str, *, name: str | None = None) -> None:
         await self._backend.run(AddIndex(self._definitions_at(), path, name))
         for part in self._backend.parts(self.name):
-            await self._build(part, str.__str__(path))
+            await self._build([Build(part, str.__str__(path))])
 
-    async def _build(self, part: At, path: str) -> None:
-        while not await self._backend.run(Build(part, path)):
+    async def _build(self, builds: list[Build]) -> None:
+        while builds := [
+            one for one, is_whole in await self._backend.run_parts(builds) if not is_whole
+        ]:
             await is_blocking()
 
     async def remove_index(self, name: str) -> bool:
         path, others = await self._backend.run(RemoveIndex(self._definitions_at(), name))
         if path is not None and path not in others.values():
-            for part in self._backend.parts(self.name):
-                await self._backend.run(Unbuild(part, path))
+            await self._backend.run_parts(
+                [Unbuild(at, path) for at in self._backend.parts(self.name)]
+            )
         return path is not None
 
     async def indexes(self) -> Mapping[str, str]:
@@ -153,10 +159,12 @@ class Queries(AllKeys[V]):
                     await is_blocking()
 
     async def _candidates(self, part: At, ranges: list[Range]) -> list[bytes]:
-        find = Find(part, {one.path: one.terms() for one in ranges})
-        while (keys := await self._backend.run(find)) is None:
-            for path in find.spans:
-                await self._build(part, path)
+        finds, keys = [Find(part, {one.path: one.terms() for one in ranges})], list[bytes]()
+        while finds:
+            done = await self._backend.run_parts(finds)
+            keys += [key for _, found in done for key in found or ()]
+            finds = [find for find, found in done if found is None]
+            await self._build([Build(find.at, path) for find in finds for path in find.spans])
         return keys
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -23,8 +23,8 @@ from cache.features.stores.flusher import Flusher, batches
 from cache.features.stores.operations import (
     QUEUED_TTL,
     Abort,
-    CountPending,
     Finish,
+    KeyEdit,
     Pending,
     Postpone,
     ReadPending,
@@ -131,7 +131,7 @@ class Database:
             # Two batches that took their keys in different orders would wait for each other.
             for edit in sorted(edits, key=lambda one: one.at):
                 try:
-                    staged = await self._stage(edit, deadline)
+                    staged = await self._stage(cast(KeyEdit, edit), deadline)
                 except CacheError as error:
                     outcomes[edit.at] = error
                     if edit.removes and not self.config.write:  # It works on a full disk, too.
@@ -159,7 +159,7 @@ class Database:
             pass
         await self._calls.wait()
 
-    async def _stage(self, edit: Operation[Any], deadline: float) -> Staged:
+    async def _stage(self, edit: KeyEdit, deadline: float) -> Staged[Any]:
         """Decide an edit. Wait for earlier writes of its key, and load the row if the edit needs it."""
         backend, config, at = self._backend, self.config, edit.at
         kind = Stage if config.write else StageInMemory
@@ -197,10 +197,7 @@ class Database:
 
     async def _has_room(self) -> bool:
         if self.config.write == BEHIND and self._room <= 0:
-            counts = [
-                (await self._backend.run(CountPending(at)))[0]
-                for at in self._backend.parts(self._name)
-            ]
+            counts = [count for _, (count, _) in await self.flusher.counts()]
             # Up to 32 processes can then use their shares together.
             self._room = -((sum(counts) - self.config.queue_max) // 32)
         return self.config.write != BEHIND or self._room > 0

@@ -6,7 +6,6 @@ Every process with the map's store runs one. Each holds the writes that it takes
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
@@ -74,26 +73,27 @@ class Flusher:
                 async with time_limit(min(self._config.delay / 4, LOOK_INTERVAL)):
                     await hurried.wait()
 
-    async def _has_due(self) -> bool:
-        return any(
-            [
-                (await self._backend.run(CountPending(at)))[1]
-                for at in self._backend.parts(self._name)
-            ]
+    async def counts(self) -> list[tuple[CountPending, tuple[int, bool]]]:
+        """Return the number of pending writes in each part, and whether one of them is due."""
+        return await self._backend.run_parts(
+            [CountPending(at) for at in self._backend.parts(self._name)]
         )
+
+    async def _has_due(self) -> bool:
+        return any(is_due for _, (_, is_due) in await self.counts())
 
     async def flush(self, *, retries_early: bool = False) -> bool:
         """Store one batch, and return whether the database has taken any write."""
         writes: dict[At, Pending] = {}
         backend, wanted = self._backend, self._config.batch_max >> self._failures or 1
         lease = 2 * (self._config.timeout + 1)
-        parts = backend.parts(self._name)
-        for part in random.sample(parts, len(parts)):
-            if len(writes) < wanted and (await backend.run(CountPending(part)))[0]:
-                taken = await backend.run(Take(part, wanted - len(writes), lease, retries_early))
-                writes |= {
-                    backend.locate(self._name, key): pending for key, pending in taken.items()
-                }
+        parts = [counting.at for counting, (count, _) in await self.counts() if count]
+        for part in backend.random.sample(parts, len(parts)):
+            takes = [Take(part, wanted - len(writes), lease, retries_early)] * (
+                len(writes) < wanted
+            )
+            for _, taken in await backend.run_parts(takes):
+                writes |= {backend.locate(self._name, key): one for key, one in taken.items()}
         # A call must begin so early that it ends within the lease. Otherwise it could follow a later write.
         begins_until, left = backend.monotonic() + lease / 2, list(batches(self._config, writes))
         has_stored, is_down = False, False
@@ -123,7 +123,7 @@ class Flusher:
 
     async def _postpone(self, batch: Mapping[At, Pending], error: Exception) -> None:
         for at, pending in batch.items():
-            seconds = self._backoff(pending.failures) * random.uniform(0.5, 1.0)
+            seconds = self._backoff(pending.failures) * self._backend.random.uniform(0.5, 1.0)
             if await self._backend.run(Postpone(at, pending.version, seconds)):
                 logger.warning(
                     "store.given_up map=%s key=%r: the write was never acknowledged",

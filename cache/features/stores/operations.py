@@ -13,14 +13,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Generic, Literal, cast
 
 from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
 
-from cache.features.entries.operations import Put
+from cache.features.entries.operations import Increment, Put, PutIf, Remove
+from cache.features.limits import Hit
+from cache.features.processors import Swap
 from cache.store.addresses import At
-from cache.store.operation import Operation
+from cache.store.operation import Operation, R
 from cache.store.rows import Entry, Rows
 from cache.store.terms import tag_term
 
@@ -37,6 +39,10 @@ QUEUED_TTL: Final = 1.0
 
 INTENT_SECONDS: Final = 120.0
 """Seconds after which an intent that the database keeps rejecting is given up. It was never acknowledged."""
+
+
+KeyEdit = Put | PutIf | Remove | Increment | Hit | Swap
+"""The edits of one key."""
 
 
 class Pending(Struct, array_like=True):
@@ -104,19 +110,19 @@ class _Draft:
         return self.get(at, now)
 
 
-class Staged(Struct, frozen=True):
+class Staged(Struct, Generic[R], frozen=True):
     """The outcome of `Stage`."""
 
     step: Literal["done", "wait", "load", "store"]
     """The caller's next step."""
-    result: Any = None  # Any: the result of the edit
+    result: R | None = None
     pending: Pending | None = None
 
 
-class Stage(Operation[Staged], frozen=True):
+class Stage(Operation[Staged[Any]], frozen=True):
     """Decides an edit, and applies it as far as the database allows."""
 
-    edit: Operation[Any]
+    edit: KeyEdit
     reads: bool
     mode: str | None
     lease: float
@@ -127,7 +133,10 @@ class Stage(Operation[Staged], frozen=True):
     row: Put | None = None
     """The version of the caller's claim, and the row that it has loaded since, if there is one."""
 
-    def apply(self, rows: Rows, now: float) -> Staged:
+    def result_type(self) -> object:
+        return cast(Any, Staged)[self.edit.result_type()]
+
+    def apply(self, rows: Rows, now: float) -> Staged[Any]:
         at, pending = self.at, _read(rows, self.at, now)
         is_claimed = (
             pending is not None and pending.state == "claimed" and pending.version == self.claim
@@ -164,7 +173,7 @@ class Stage(Operation[Staged], frozen=True):
 
     def _record(
         self, rows: Rows, change: Pending, earlier: Pending | None, result: object, now: float
-    ) -> Staged:
+    ) -> Staged[Any]:
         rows.settings.check_size(self.at[0], len(change.value or b""))
         if self.mode is not None and earlier is None:
             rows.require_room(len(change.value or b""))
@@ -187,6 +196,19 @@ class StageInMemory(Stage, frozen=True):
     """Stands in for `Stage` in a process that only reads the database. Others may write to it."""
 
     is_edit = True
+
+
+class Adopt(Operation[None], frozen=True):
+    """Queues a write that a member has brought from a partition that began empty without it."""
+
+    record: bytes
+
+    def apply(self, rows: Rows, now: float) -> None:
+        pending = _decode(self.record)
+        if pending.state == "queued" and _read(rows, self.at, now) is None:
+            pending.due, pending.held_until = now, 0.0
+            rows.remove(self.at, now)
+            write_pending(rows, self.at, pending)
 
 
 class ReadPending(Operation[Pending | None], frozen=True):
@@ -259,6 +281,7 @@ class CountPending(Operation[tuple[int, bool]], frozen=True):
     """Returns the number of a part's records, and whether one of them is due."""
 
     writes = False
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> tuple[int, bool]:
         space = PENDING + self.at[0]
@@ -272,6 +295,7 @@ class Take(Operation[dict[bytes, Pending]], frozen=True):
     lease: float
     retries_early: bool
     """Whether a write that has failed is taken before it is due. Any other write always is."""
+    is_wide = True
 
     def apply(self, rows: Rows, now: float) -> dict[bytes, Pending]:
         taken: dict[bytes, Pending] = {}

@@ -74,19 +74,19 @@ _message = Decoder(tuple[str, str, bytes]).decode
 
 def _listeners(rows: Rows, prefix: bytes, now: float) -> dict[bytes, list[Listener]]:
     """Return the live listeners of the logs whose keys have `prefix`. A list may be empty."""
-    is_alive, found = functools.cache(rows.is_alive), dict[bytes, list[Listener]]()
+    is_present, found = functools.cache(rows.is_present), dict[bytes, list[Listener]]()
     for key, record in rows.records.items(LISTENERS, now, prefix):
         of_log = found.setdefault(key[:-8], [])
-        if is_alive((listener := _listener(record)).holder):
+        if is_present((listener := _listener(record)).holder):
             of_log.append(listener)
     return found
 
 
 def _tidy(rows: Rows, prefix: bytes, now: float) -> None:
     """Remove dead listeners, and the logs that have no other."""
-    is_alive = functools.cache(rows.is_alive)
+    is_present = functools.cache(rows.is_present)
     for key, record in rows.records.items(LISTENERS, now, prefix):
-        if not is_alive(_listener(record).holder):
+        if not is_present(_listener(record).holder):
             _remove(rows, key)
 
 
@@ -217,7 +217,7 @@ class Subscription(Stream[TopicMessage]):
         self, backend: Backend, at: At, name: str, queue_max: int, queue_bytes_max: int
     ) -> None:
         check_counts(queue_max=queue_max, queue_bytes_max=queue_bytes_max)
-        super().__init__(backend, [at])
+        super().__init__(backend, [at], backend.random.randbytes(8))
         self._backend = backend
         self._subscribe = Subscribe(at, self._id, name, int(queue_max), int(queue_bytes_max))
         self.missed = 0

@@ -76,7 +76,7 @@ class ReliableSubscription(Stream[ReliableMessage]):
     """Messages of a reliable topic. Use `async with`, then `async for`. A reader may be slow."""
 
     def __init__(self, backend: Backend, at: At, after: bytes | None) -> None:
-        super().__init__(backend, [at])
+        super().__init__(backend, [at], b"")
         self._backend = backend
         self._topic = at[1].decode()
         self._read = after

@@ -73,6 +73,8 @@ class SimDisk:
     """The storage that has the disk open."""
     name_kept: str | None = None
     """Name of the member whose disk it is."""
+    kept: dict[str, Any] = field(default_factory=dict)  # Any: see `Environment.kept`
+    """The store of the member. It outlives a process, but not a loss of power."""
     rng: Random = field(init=False)
     _journal: bytearray = field(default_factory=bytearray)
     _synced_bytes: int = 0
@@ -142,6 +144,8 @@ class SimDisk:
     def crash(self, *, power_loss: bool) -> None:
         """Simulate a crash of the process that uses the disk, or with `power_loss` of the machine."""
         self.user = None
+        if power_loss:
+            self.kept.clear()
         unsynced = len(self._journal) - self._synced_bytes
         if power_loss and unsynced:
             kept = self.rng.randrange(unsynced + 1)

@@ -30,7 +30,6 @@ from cache.storage import Identity, Storage
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.kernel import Kernel
 from cache.testing.sim.loop import SimLoop
-from cache.testing.sim.memory import Inboxes, SimMemory
 from cache.testing.sim.network import SimNetwork, SimTransport
 
 T = TypeVar("T")
@@ -73,7 +72,6 @@ class SimProcess:
         self.host = host
         self.loop = SimLoop(world.kernel, name)  # type: ignore[abstract]  # the rest is not needed
         self.clock = SimClock(world.kernel, self.loop)
-        self._memory = SimMemory(world.inboxes, self.clock.monotonic)
         self._transports: list[SimTransport] = []
         self.on_kill: list[Callable[[], None]] = []
         """Releases of real resources, such as file locks, which end with a real process."""
@@ -91,7 +89,7 @@ class SimProcess:
             transport=self._transport,
             storage=self._storage,
             kept_name=self._kept_name,
-            shared_memory=self._memory if self._world.shares_memory else None,
+            kept=lambda data_dir: self._world.disk(self.host, data_dir).kept,
         )
 
     def _storage(self, data_dir: str, identity: Identity) -> Storage:
@@ -160,7 +158,6 @@ class SimProcess:
         """End the process at once, as SIGKILL does: no `finally` runs, its connections are reset."""
         if self.loop.lane.dead:
             return
-        self._memory.die()
         for transport in self._transports:
             transport.unbind()
         streams = self._world.network.streams
@@ -188,16 +185,10 @@ def _copy(done: asyncio.Task[T], outcome: asyncio.Future[T]) -> None:
 
 
 class World:
-    """The processes, network, disks and virtual time of one simulated run.
+    """The processes, network, disks and virtual time of one simulated run."""
 
-    With `shares_memory`, members with equal `host` settings read each other's entries as siblings do. A cut
-    of the network does not affect that.
-    """
-
-    def __init__(self, seed: int | str, *, shares_memory: bool = False) -> None:
+    def __init__(self, seed: int | str) -> None:
         self.seed = seed
-        self.shares_memory = shares_memory
-        self.inboxes: Inboxes = {}
         self.kernel = Kernel(seed)
         self.network = SimNetwork(self.kernel)
         self.rng = self.kernel.random("workload")

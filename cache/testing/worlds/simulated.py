@@ -52,12 +52,6 @@ class SimulatedBackend:
         return asdict(await self.process.run(self.node.drain()))
 
 
-def _unlock_dumps(node: Node) -> None:
-    """Release the dumps of a killed member. They are real files, so their locks would stay."""
-    if node._built is not None:
-        node._built.dumps.folder.unlock()
-
-
 class SimulatedWorld:
     """Nodes on simulated hosts, one each."""
 
@@ -93,7 +87,6 @@ class SimulatedWorld:
 
         try:
             node = await process.run(build())
-            process.on_kill.append(partial(_unlock_dumps, node))
             await process.run(node.start())
         except BaseException:
             process.kill()

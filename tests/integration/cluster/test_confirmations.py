@@ -14,7 +14,7 @@ from cache.cluster import ClusterClient, DistributedMap, MapPolicy, StoreConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.maps.messages import ClearEntries, Modification, Modify, Set
 from cache.cluster.partitions.messages import CaughtUp, TableId
-from cache.cluster.partitions.table import Table
+from cache.cluster.placement.table import Table
 from cache.cluster.replication.entries import Entry, to_record
 from cache.cluster.replication.handover import CONFIRM_TIMEOUT, THAW_TIMEOUT
 from cache.cluster.replication.messages import Offer, ReplicatedEach, ReplicateEach, RetireBackup

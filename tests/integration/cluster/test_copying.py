@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.partitions.table import TableVersion
+from cache.cluster.placement.table import TableVersion
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import (
     CopyEntries,

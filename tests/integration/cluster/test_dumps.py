@@ -53,7 +53,7 @@ from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.opened import ClusterCache
 from cache.cluster.owner.processors import MutableEntry
-from cache.cluster.partitions.table import Row
+from cache.cluster.placement.table import Row
 from cache.cluster.replication.messages import Entries, FetchEntries, OperationRecord
 from cache.cluster.replication.repair import Repair
 from cache.cluster.resp.port import SharedPort

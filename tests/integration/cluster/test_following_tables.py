@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from cache.cluster.node import Node
-from cache.cluster.partitions.table import Table
+from cache.cluster.placement.table import Table
 from cache.testing import TestCluster, cluster_test
 from tests.integration.inside import node_of
 

@@ -11,7 +11,7 @@ import pytest
 from cache.cluster import ClusterConfig, ConsistentConfig, GossipConfig, LimitsConfig, StoreConfig
 from cache.cluster.membership.swim import SECOND_EXCHANGE_DELAY
 from cache.cluster.partitions.service import RELEASE_BATCH
-from cache.cluster.partitions.table import Table
+from cache.cluster.placement.table import Table
 from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.errors import CacheError, NotOwnerError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster

@@ -16,7 +16,7 @@ import pytest
 from cache.cluster.config import ClusterConfig
 from cache.cluster.membership.members import Member
 from cache.cluster.partitions.service import CALL_TIMEOUT
-from cache.cluster.partitions.table import Row, Table
+from cache.cluster.placement.table import Row, Table
 from cache.errors import CacheError
 from cache.testing import TestCluster, run_cluster
 from tests.integration.inside import node_of

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cache.cluster import StoreConfig
-from cache.cluster.partitions.table import Table
+from cache.cluster.placement.table import Table
 from cache.testing import RecordingStore, TestCluster, run_cluster
 from tests.integration.inside import node_of, run_on
 

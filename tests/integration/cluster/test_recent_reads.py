@@ -11,7 +11,7 @@ import pytest
 
 from cache import SyncCache
 from cache.cluster import MapPolicy, Node
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.codec import decode_value, encode_value
 from cache.errors import ClosedError, CodecError, NoQuorumError
 from cache.testing import TestCluster, cluster_test

@@ -28,7 +28,7 @@ from cache.cluster.membership.joining import EXCHANGE_TIMEOUT
 from cache.cluster.opened import ClusterCache
 from cache.cluster.owner.replies import outcome
 from cache.cluster.partitions.service import PartitionService
-from cache.cluster.partitions.table import Row
+from cache.cluster.placement.table import Row
 from cache.cluster.replication.messages import Offer
 from cache.cluster.replication.repair import Repair
 from cache.cluster.transport.rpc import Handler, Peer

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cache.cluster import Node
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.cluster.shared_reads.cells import name_prefix
 from tests.integration.cluster.test_siblings import Worker, config, holders, place, workers
 from tests.integration.waiting import eventually

@@ -12,7 +12,7 @@ import pytest
 from cache import cached
 from cache.cluster import GossipConfig, LimitsConfig, MapPolicy, NearCache, StoreConfig
 from cache.cluster.ids import MemberId
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.cluster.membership.members import MemberState
 from cache.cluster.monitoring.meter import SAMPLE_EVERY
 from cache.cluster.shared_reads.cells import LEASE, TERM_BITS, name_prefix

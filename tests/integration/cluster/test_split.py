@@ -9,7 +9,7 @@ import pytest
 
 from cache.cluster import LimitsConfig
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import Table
+from cache.cluster.placement.table import Table
 from cache.cluster.replication.ahead import members_ahead
 from cache.cluster.replication.ownership import Ownership
 from cache.testing import TestCluster, cluster_test, run_cluster

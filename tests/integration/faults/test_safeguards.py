@@ -13,7 +13,7 @@ from cache.cluster.discovery.callback import PeersFunction
 from cache.cluster.maps.messages import Modification, Modify, Outcomes, Set, SetMany, Value
 from cache.cluster.membership.members import MemberState
 from cache.cluster.partitions.messages import PushTable
-from cache.cluster.partitions.table import TableVersion, epoch_of
+from cache.cluster.placement.table import TableVersion, epoch_of
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.handover import THAW_TIMEOUT
 from cache.cluster.replication.messages import EntryRecord, FetchDigests, Offer, Replicate

@@ -11,7 +11,7 @@ import pytest
 
 from cache import SyncCache
 from cache.cluster import NearCache
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.cluster.maps.messages import Execute, Modify
 from cache.cluster.near.messages import NEAR_ALL, GetNear, NearChanges, NearPoll, NearValue
 from cache.cluster.near.owner import IDLE_CHECK, IDLE_SECONDS

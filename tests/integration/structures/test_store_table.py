@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster.config import LimitsConfig, StoreConfig
-from cache.cluster.partitions.table import map_seed, partition_of
+from cache.cluster.placement.table import map_seed, partition_of
 from cache.cluster.resp import processors
 from cache.cluster.stores.retries import Retries
 from cache.codec import encode_key

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from cache.cluster.partitions.table import map_seed, partition_of
+from cache.cluster.placement.table import map_seed, partition_of
 from cache.codec import encode_key
 from cache.testing.members import MemberHandle
 

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
 
-from cache.cluster.maps.caller import DistributedMap
+from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import MapStats, NearCache
 from cache.errors import CacheError, RejectedError
 from cache.testing.cluster import TestCluster

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cache.cluster.client.following import follow
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import Table, TableVersion, empty_table
+from cache.cluster.placement.table import Table, TableVersion, empty_table
 
 A, B, C = (MemberId(f"{name}#0") for name in "abc")
 

@@ -5,7 +5,7 @@ import pytest
 from cache.cluster import ClusterConfig, LimitsConfig
 from cache.cluster.dumps.footprint import Footprint, is_crowded
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import Row, Table, TableVersion
+from cache.cluster.placement.table import Row, Table, TableVersion
 
 LIMIT = 64 << 20
 

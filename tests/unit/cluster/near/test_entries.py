@@ -17,7 +17,7 @@ from cache.cluster.near.entries import DRIFT_MAX, MapEntries, NearEntries, Sourc
 from cache.cluster.near.journal import Journal
 from cache.cluster.near.messages import NEAR_ALL, NearChanges, NearValue
 from cache.cluster.near.settings import NearCache
-from cache.cluster.partitions.table import map_seed, partition_of
+from cache.cluster.placement.table import map_seed, partition_of
 from cache.cluster.wire.messages import NEVER
 from cache.codec import encode_value, with_tags
 

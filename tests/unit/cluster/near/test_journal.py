@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from cache.cluster.near import journal as module
 from cache.cluster.near.journal import Change, Journal, digest_of
 from cache.cluster.near.messages import NEAR_ALL
-from cache.cluster.partitions.table import map_seed
+from cache.cluster.placement.table import map_seed
 
 NUMBER = 7
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.partitions.table import Row, Table, TableVersion, epoch_of
+from cache.cluster.placement.table import Row, Table, TableVersion, epoch_of
 from cache.cluster.replication.ahead import may_be_incomplete, members_ahead
 from cache.cluster.replication.ownership import Ownership
 from cache.cluster.replication.replica import PartitionReplica

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.partitions.table import key_hasher, map_seed, partitions_of
+from cache.cluster.placement.table import key_hasher, map_seed, partitions_of
 from cache.cluster.replication.digest import (
     BUCKET_COUNT,
     PRIME,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.partitions.table import Row, empty_table
+from cache.cluster.placement.table import Row, empty_table
 from cache.cluster.replication.former_holders import FORMER_SECONDS, FormerHolders
 from cache.cluster.replication.settling import Settling
 

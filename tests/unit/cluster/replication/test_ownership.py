@@ -7,7 +7,7 @@ import math
 import pytest
 
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import Row
+from cache.cluster.placement.table import Row
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import OperationRecord
 from cache.cluster.replication.ownership import REPEATS_MAX, Change, Ownership, PendingWrite

@@ -9,7 +9,7 @@ from itertools import permutations
 import pytest
 
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import Row
+from cache.cluster.placement.table import Row
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.messages import KeyVersion
 from cache.cluster.replication.ownership import Ownership, PendingBatch, PendingWrite, Unconfirmed

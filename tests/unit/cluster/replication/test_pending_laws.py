@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import Row
+from cache.cluster.placement.table import Row
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.ownership import Ownership, PendingBatch, PendingWrite, Unconfirmed
 from cache.cluster.replication.replica import PartitionReplica

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import Row, Table, TableVersion, empty_table
+from cache.cluster.placement.table import Row, Table, TableVersion, empty_table
 from cache.cluster.replication.budget import MemoryBudget
 from cache.cluster.replication.entries import Entry
 from cache.cluster.replication.replica import PartitionReplica

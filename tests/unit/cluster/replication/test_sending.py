@@ -13,7 +13,7 @@ import pytest
 from cache.cluster.config import ClusterConfig
 from cache.cluster.hlc import HybridClock
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.partitions.table import Row
+from cache.cluster.placement.table import Row
 from cache.cluster.replication.entries import Entry, to_record
 from cache.cluster.replication.handover import Handover
 from cache.cluster.replication.messages import (

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.ids import MemberId
-from cache.cluster.partitions.table import key_hasher, map_seed, partition_of
+from cache.cluster.placement.table import key_hasher, map_seed, partition_of
 from cache.cluster.routing.columns import Columns
 from cache.codec import encode_key
 from cache.errors import CodecError

@@ -12,7 +12,7 @@ import pytest
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps.messages import Modification, Modify
-from cache.cluster.partitions.table import Row, Table, TableVersion
+from cache.cluster.placement.table import Row, Table, TableVersion
 from cache.cluster.stores.lost_records import LostRecords
 from cache.errors import ResultLostError
 

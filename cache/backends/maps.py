@@ -1,0 +1,149 @@
+"""`Maps`: what the maps of one backend share in a process: its processors, its databases and their flushers."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from cache.asyncio_cleanup import time_limit
+from cache.durations import DEFAULT
+from cache.errors import CacheError, ConfigError, require
+from cache.features.backend import Backend
+from cache.features.drivers import is_blocking
+from cache.features.maps import SharedMap
+from cache.features.processors import Processors
+from cache.keys import Ttl, plain_text
+from cache.serializers import Serializer
+from cache.store.policies import HIDDEN, PATTERN_MAX
+from cache.store.settings import Statement
+from cache.threads import running_loop
+
+if TYPE_CHECKING:
+    from cache.cluster.config import ClusterConfig
+    from cache.features.stores.calls import Home
+    from cache.features.stores.config import StoreConfig
+    from cache.features.stores.database import Database
+
+# ruff: noqa: PLC0415  (a plain cache loads no stores, and a short script opens it)
+
+
+def statement_of(config: ClusterConfig, now: float) -> Statement:
+    """Return the settings that a process states in its store. `now` is the wall clock."""
+    stores: Mapping[str, StoreConfig | None] = config.stores
+    return Statement(
+        now,
+        config.limits.memory_bytes_max,
+        {pattern: policy.stated() for pattern, policy in config.maps.items()},
+        {name: one is not None for name, one in stores.items() if one is None or one.write},
+    )
+
+
+class Maps:
+    """The application's side of a backend."""
+
+    def __init__(
+        self, backend: Backend, config: ClusterConfig, processors: Processors | None = None
+    ) -> None:
+        self.backend = backend
+        self.config = config
+        self.processors = processors or Processors()
+        self.databases: dict[str, Database] = {}
+        self.writes_databases = any(one and one.write for one in config.stores.values())
+        self._home: Home | None = None
+        self._is_closing = False
+        if any(config.stores.values()):
+            from cache.features.stores.calls import Home
+            from cache.features.stores.database import Database
+
+            self._home = home = Home(backend.tasks, self._background_loop, self._keep_flushing)
+            stores = {name: one for name, one in config.stores.items() if one is not None}
+            self.databases = {
+                name: Database(backend, name, one, home) for name, one in stores.items()
+            }
+
+    def map(
+        self, name: str, *, ttl: Ttl = DEFAULT, serializer: Serializer | None = None
+    ) -> SharedMap[Any]:
+        """Return a handle of a map."""
+        # Any: the caller says what it stores.
+        return SharedMap(self.backend, **self.settings_of(name), ttl=ttl, serializer=serializer)
+
+    def settings_of(self, name: str) -> dict[str, Any]:  # Any: the arguments of `SharedMap`
+        """Return the arguments that all handles of a map share.
+
+        Raises:
+            ConfigError: the name is invalid.
+        """
+        is_name = isinstance(name, str) and 1 <= len(name) <= PATTERN_MAX and HIDDEN not in name
+        rule = f"must be 1 to {PATTERN_MAX} characters, without NUL"
+        require(is_name and name.encode(errors="ignore").decode() == name, "map name", name, rule)
+        return {
+            "name": plain_text(name),
+            "processors": self.processors,
+            "database": self.databases.get(name),
+            "key_bytes_max": self.config.limits.key_bytes_max,
+        }
+
+    async def begin_flushing(self) -> None:
+        """Finish the writes that other processes have left, even if this one only reads."""
+        # `stats` blocks in async code, too, and must not decide on which loop the stores run.
+        if not (running_loop() and await is_blocking()):
+            await self.start()
+
+    async def start(self) -> None:
+        """Choose the loop of the databases, and begin to flush queued writes there."""
+        if self._home is not None:
+            self._is_closing = False
+            await self._home.settle()
+
+    def _background_loop(self) -> asyncio.AbstractEventLoop:
+        from cache.background import loop_thread
+
+        loop_thread().adopt_storing(self)  # A script flushes its queued writes when it ends.
+        return loop_thread().loop()
+
+    async def _keep_flushing(self) -> None:
+        flushers = [one.flusher for one in self.databases.values() if one.config.write]
+        try:
+            await asyncio.gather(*(flusher.run() for flusher in flushers))
+        except asyncio.CancelledError:
+            if not self._is_closing:  # The loop is ending, and no other may follow.
+                with suppress(CacheError):
+                    await self._flush()
+            raise
+
+    async def _flush(self) -> None:
+        with suppress(TimeoutError):
+            async with time_limit(self.config.leave_timeout / 2):
+                await asyncio.gather(*(one.finish() for one in self.databases.values()))
+
+    async def close(self, *, flushes: bool = True) -> None:
+        """Flush queued writes if their databases take them. The others stay queued. Close the backend next."""
+        try:
+            if flushes and self._home is not None and self._home.loop and self.writes_databases:
+                with suppress(CacheError):
+                    await self._home.run(self._flush, self.config.leave_timeout)
+        finally:
+            self._is_closing = True
+            if self._home is not None:
+                self._home.forget()
+
+
+def run_setup(where: str, node: object) -> None:
+    """Call the function at "module:function" with a node.
+
+    Raises:
+        ConfigError: it cannot be imported or called, or is async.
+    """
+    module_name, _, function_name = where.partition(":")
+    try:
+        function = getattr(importlib.import_module(module_name), function_name)
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(f"setup={where!r}: {error}") from error
+    if not callable(function):
+        raise ConfigError(f"setup={where!r}: cannot be called; give a function that takes the node")
+    if function(node) is not None:
+        raise ConfigError(f"setup={where!r}: must be a plain function that returns nothing")

@@ -1,0 +1,1 @@
+"""Calls: how an operation reaches the owner of its key."""

@@ -1,0 +1,141 @@
+"""`MemberBackend`: the `ClusterBackend` of the process that runs a member. It belongs to that member's loop."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from cache.clock import Clock
+from cache.cluster.calls.backend import ClusterBackend
+from cache.cluster.calls.lines import Lines, LoopLines
+from cache.cluster.calls.messages import FetchRoutes, Routes
+from cache.cluster.calls.serving import Server
+from cache.cluster.config import ClusterConfig
+from cache.cluster.ids import Address
+from cache.cluster.loop_guard import LoopGuard
+from cache.cluster.placement.service import Placement
+from cache.cluster.placement.table import Table
+from cache.cluster.replication.reader import Reader
+from cache.cluster.replication.shelf import Shelf
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.waiters import TopicWaiters
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply
+from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
+from cache.keys import Key
+from cache.store.operation import Operation
+from cache.store.policies import Rules
+from cache.store.rows import Totals
+
+R = TypeVar("R")
+
+
+class MemberBackend(ClusterBackend):
+    """Routes by the member's own table, and tells clients of it."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        shelf: Shelf,
+        placement: Placement,
+        server: Server,
+        rpc: RpcEndpoint,
+        guard: LoopGuard,
+        clock: Clock,
+        rng: Random,
+    ) -> None:
+        super().__init__(config, clock.monotonic, rng)
+        assert rpc.address is not None, "the member listens"
+        self.name = placement.member
+        self._store = shelf.store
+        self._placement = placement
+        self._rpc = rpc
+        self._guard = guard
+        self._lines = LoopLines(rpc, (rpc.address, server.handlers))
+        self._reader = Reader(shelf.store, lambda: shelf.cells)
+        self._waiters = TopicWaiters()
+        placement.subscribe(self._on_table)
+        rpc.register(FetchRoutes, self._on_fetch_routes)
+
+    def __repr__(self) -> str:
+        return f"member {self.name}"
+
+    def _on_table(self, old: Table, new: Table) -> None:
+        addresses = new.addresses
+        self.routes = Routes(
+            new.id,
+            dict(addresses),
+            [addresses.get(row.replicas[0]) if row.replicas else None for row in new.rows],
+            max(row.epoch for row in new.rows),
+        )
+        for address in old.addresses.values():
+            if address not in addresses.values():
+                self._rpc.disconnect(address)  # Calls that wait for it go to the next owner.
+        self._waiters.wake_all()
+
+    def _on_fetch_routes(self, message: FetchRoutes, peer: Peer) -> Reply:
+        standing = self._placement.standing
+        if standing.refusal is not None:
+            raise NoQuorumError(standing.refusal)
+        # A member that has left still names its successors.
+        if self.routes is None or not (
+            standing.is_serving(self.monotonic()) or self._placement.has_left
+        ):
+            raise UnavailableError("the member has no table yet")
+        if message.known == self.routes.table_id:
+            return Done()
+        stores = {name: (one.read, one.write) for name, one in self.config.stores.items() if one}
+        return replace(
+            self.routes, policies=self._store.files.settings.stated_policies, stores=stores
+        )
+
+    async def lines(self) -> Lines:
+        """Return the connections of the member's loop."""
+        self._check()
+        return self._lines
+
+    def _check(self) -> None:
+        self._guard.check()
+        if self.is_closed:
+            raise ClosedError("the node was closed; start a new one")
+
+    async def _find_routes(self, lines: Lines, hint: Address | None, deadline: float) -> None:
+        self._check()
+        if (refusal := self._placement.standing.refusal) is not None:
+            raise NoQuorumError(refusal)
+
+    async def _wait_for_routes(self, seconds: float) -> None:
+        await self._waiters.wait(b"", seconds)
+
+    def rules(self, name: str) -> Rules:
+        """Return the policy of a map."""
+        return self._store.files.settings.rules(name)
+
+    def peek(self, name: str, key: Key) -> bytes | None:
+        """Return the value of a key that this member owns, or `UNKNOWN`."""
+        self._check()
+        return self._reader.peek(name, key)
+
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key."""
+        self._check()
+        return self._reader.peek_many(name, keys)
+
+    def totals_here(self, name: str) -> Totals:
+        """Return the totals of a map on this member, backups included."""
+        return self._reader.totals(name)
+
+    def send(self, operation: Operation[R]) -> None:
+        """Run an operation in a task."""
+        with suppress(CacheError):
+            self._check()
+            self.tasks.spawn(self.run(operation), "cache.send")
+
+    async def close(self) -> None:
+        """Refuse further calls, and cancel loads."""
+        self.is_closed = True
+        self._waiters.wake_all()
+        await self.tasks.cancel()

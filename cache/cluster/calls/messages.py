@@ -1,0 +1,97 @@
+"""The requests of callers to the owners of their keys."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+from msgspec import Meta
+
+from cache.cluster.ids import Address, MemberId
+from cache.cluster.placement.messages import Partition
+from cache.cluster.placement.table import Number
+from cache.cluster.wire.messages import Seconds, WireMessage
+from cache.store.changes import Spot
+
+MOVED: Final = 0
+"""In place of a result: this member does not serve the key now. Look for its owner, and ask again."""
+AGAIN: Final = 1
+"""In place of a result: the response is full. Ask again at once."""
+SLOW: Final = 2
+"""In place of a value: the read has to wait or to write, so it needs a `Get`."""
+
+Code = Annotated[int, Meta(ge=MOVED, le=SLOW)]
+
+
+class Read(WireMessage, frozen=True, tag=50):
+    """Reads keys that need no wait. The response is `Values`."""
+
+    map: str
+    partition_count: int
+    partitions: list[Partition]
+    keys: list[str | tuple[bytes]]
+    """A key is text, or else its encoding in a tuple."""
+
+
+class Values(WireMessage, frozen=True, tag=51):
+    """For each key: its encoded value, or None if it is absent."""
+
+    outcomes: list[bytes | Code | None]
+
+
+Attempt = tuple[Number, Seconds, bytes]
+"""A write's number or 0, the seconds since it was first sent if that may have arrived, and the operation."""
+
+
+class Run(WireMessage, frozen=True, tag=52):
+    """Runs operations in their order, each by itself. The response is `Ran`."""
+
+    caller: Number
+    over: Number
+    """The caller repeats no write with a lower number."""
+    attempts: list[Attempt]
+
+
+class Raised(WireMessage, frozen=True):
+    """An error of `cache.errors`."""
+
+    kind: str
+    text: str
+
+
+class Ran(WireMessage, frozen=True, tag=53):
+    """For each operation: its encoded result. All replicas in sync have what it has written or seen."""
+
+    outcomes: list[bytes | Code | Raised]
+
+
+class Watch(WireMessage, frozen=True, tag=54):
+    """Waits until one of some addresses has another mark. The response is `Marks`."""
+
+    marks: list[tuple[Spot, int]]
+    seconds: Seconds
+
+
+class Marks(WireMessage, frozen=True, tag=55):
+    """The marks of those addresses now."""
+
+    marks: list[int]
+
+
+class FetchRoutes(WireMessage, frozen=True, tag=56):
+    """Requests a member's `Routes`. The response is `Done` if they are those of the `known` table."""
+
+    known: Number
+
+
+class Routes(WireMessage, frozen=True, tag=57):
+    """All that a caller needs of a table, and the settings that it shares with the members."""
+
+    table_id: Number
+    members: dict[MemberId, Address]
+    owners: Annotated[list[Address | None], Meta(min_length=1, max_length=65_536)]
+    """For each partition: the address of its owner, or None while that is absent."""
+    epoch: Number
+    """The latest epoch. It changes whenever an owner does."""
+    policies: dict[str, dict[str, Any]] = {}  # noqa: RUF012  # Any: the fields of a `MapPolicy`
+    stores: dict[str, tuple[bool, str | None]] = {}  # noqa: RUF012
+    """For each map whose store this member has: whether it reads, and how it writes."""

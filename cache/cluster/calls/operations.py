@@ -1,0 +1,75 @@
+"""Operations and their outcomes as bytes. Only those of this list run for a caller."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from cache import errors
+from cache.cluster.calls.messages import Raised
+from cache.cluster.wire.messages import exact_decoder
+from cache.errors import CacheError, CodecError, IndeterminateError
+from cache.features import all_keys, events, limits, locks, processors
+from cache.features.entries import operations as entries
+from cache.features.loads import operations as loads
+from cache.features.queries import handle as queries
+from cache.features.stores import operations as stores
+from cache.features.topics import plain, reliable
+from cache.store import eviction
+from cache.store.operation import Operation, R
+
+CallerOperation = (
+    (entries.Get | entries.Renew | entries.Touch | entries.Forget | entries.Put | entries.PutIf)
+    | (entries.Remove | entries.Increment | entries.Edits | entries.Removals | limits.Hit)
+    | (processors.GetAll | processors.Swap | loads.BeginLoad | loads.BeginOwnLoad | loads.EndLoad)
+    | (locks.Acquire | locks.RenewLock | locks.Release | locks.IsLocked)
+    | (all_keys.Scan | all_keys.Size | all_keys.Clear | all_keys.Invalidate)
+    | (eviction.Purge | eviction.Count | events.Follow | events.Unfollow | events.ReadChanges)
+    | (queries.ListIndexes | queries.AddIndex | queries.RemoveIndex)
+    | (queries.Build | queries.Unbuild | queries.Find | reliable.Append | reliable.ReadLog)
+    | (plain.Publish | plain.Subscribe | plain.Unsubscribe | plain.Receive | plain.CountListeners)
+    | (stores.Stage | stores.StageInMemory | stores.Adopt | stores.ReadPending | stores.Finish)
+    | (stores.Abort | stores.Postpone | stores.CountPending | stores.Take)
+)
+
+TEXT_MAX: Final = 1000
+
+decode_operation: Final[Callable[[bytes], Operation[Any]]] = exact_decoder(  # Any: of every result
+    msgspec.msgpack.Decoder(CallerOperation), "an operation"
+)
+
+
+def encode_operation(operation: Operation[Any]) -> bytes:
+    """Return the bytes of an operation, or raise `CodecError`."""
+    try:
+        return msgspec.msgpack.encode(operation)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise CodecError(f"an argument cannot be sent: {error}") from error
+
+
+def decode_result(operation: Operation[R], encoded: bytes) -> R:
+    """Return the result of an operation, or raise `RemoteProtocolError`."""
+    return _decoder_of(operation.result_type())(encoded)  # type: ignore[no-any-return]
+
+
+@functools.cache
+def _decoder_of(kind: object) -> Callable[[bytes], Any]:  # Any: a value of that type
+    return exact_decoder(msgspec.msgpack.Decoder(kind), "the result of this operation")
+
+
+def raised(error: CacheError) -> Raised:
+    """Return the wire form of an error."""
+    kind = next(one for one in type(error).__mro__ if one.__module__ == errors.__name__)
+    return Raised(kind.__name__, str(error)[:TEXT_MAX].encode(errors="replace").decode())
+
+
+def error_of(outcome: Raised) -> CacheError:
+    """Return the error that a member has sent."""
+    kind = getattr(errors, outcome.kind, None)
+    is_known = (
+        isinstance(kind, type) and issubclass(kind, CacheError) and kind is not errors.BatchError
+    )
+    return kind(outcome.text) if is_known and kind else IndeterminateError(outcome.text)

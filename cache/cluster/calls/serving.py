@@ -1,0 +1,299 @@
+"""`Server`: runs callers' operations on the partitions that this member owns.
+
+A response leaves only when all replicas in sync have the records that its operations have written or seen.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from cache.clock import Clock
+from cache.cluster.calls.messages import (
+    AGAIN,
+    MOVED,
+    SLOW,
+    Marks,
+    Raised,
+    Ran,
+    Read,
+    Run,
+    Values,
+    Watch,
+)
+from cache.cluster.calls.operations import decode_operation, raised
+from cache.cluster.calls.presence import Presence
+from cache.cluster.config import ClusterConfig
+from cache.cluster.placement.service import Placement
+from cache.cluster.placement.table import Row, Table
+from cache.cluster.replication.leads import Lead
+from cache.cluster.replication.messages import Call
+from cache.cluster.replication.service import Replication
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.registry import Reply
+from cache.codec import decode_key
+from cache.entries import UNKNOWN
+from cache.errors import (
+    CacheError,
+    IndeterminateError,
+    NoQuorumError,
+    RemoteProtocolError,
+    ResultLostError,
+    UnavailableError,
+)
+from cache.store.addresses import SLOT_SHIFT
+from cache.store.member_rows import scope_of
+from cache.store.operation import Operation
+
+RESPONSE_BYTES: Final = 4 << 20
+"""Once a response has this many bytes, the caller gets the other results by asking again."""
+
+Outcome = bytes | int | Raised
+
+_ABANDONED: Final = raised(
+    IndeterminateError("the partition moved before its backups had the write")
+)
+
+
+class _Response:
+    """The outcomes of one `Run`, some of which wait for backups."""
+
+    __slots__ = ("future", "outcomes", "waits")
+
+    def __init__(self) -> None:
+        self.outcomes: list[Outcome] = []
+        self.waits = 0
+        self.future: asyncio.Future[Reply] | None = None
+
+
+class _Held:
+    """One outcome that waits for one partition."""
+
+    __slots__ = ("_index", "_response")
+
+    def __init__(self, response: _Response) -> None:
+        self._response, self._index = response, len(response.outcomes)
+        response.waits += 1
+
+    def confirm(self) -> None:
+        response = self._response
+        response.waits -= 1
+        if not response.waits and response.future is not None and not response.future.done():
+            response.future.set_result(Ran(response.outcomes))
+
+    def abandon(self) -> None:
+        self._response.outcomes[self._index] = _ABANDONED
+        self.confirm()
+
+
+class Server:
+    """The owner's side of calls."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        replication: Replication,
+        placement: Placement,
+        rpc: RpcEndpoint,
+        clock: Clock,
+    ) -> None:
+        self._config = config
+        self._owner = replication.owner
+        self._shelf = replication.replicas.shelf
+        self._store = self._shelf.store
+        self._placement = placement
+        self._clock = clock
+        self._presence = Presence()
+        self._watches: dict[tuple[int, int], set[asyncio.Future[None]]] = {}
+        self._signal_count = 0
+        self._has_quorums = (config.member_quorum or 1) > 1 or config.read_quorum > 1
+        self._shelf.is_present = self._presence.is_present
+        self._owner.why_unreadable = lambda row: self._lack(row, config.read_quorum, "read_quorum")
+        replication.listeners.append(lambda now: self._presence.tick(now, rpc.connected()))
+        placement.subscribe(self._on_table)
+        self.handlers: dict[type, Callable[[Any, Peer], Reply | Awaitable[Reply]]] = {
+            Read: self._on_read,
+            Run: self._on_run,
+            Watch: self._on_watch,
+        }
+        """The handlers by type of request. This member's own calls use them, too."""
+        for kind, handler in self.handlers.items():
+            rpc.register(kind, handler)
+
+    def _on_table(self, old: Table, new: Table) -> None:
+        if new.owned_by(self._placement.member) != old.owned_by(self._placement.member):
+            self._presence.note_move(self._clock.monotonic())
+        self._wake(wakes_all=True)
+
+    # -- reads ---------------------------------------------------------------------------------
+
+    def _on_read(self, message: Read, peer: Peer) -> Reply:
+        partitions, readable = message.partitions, self._shelf.cells.readable
+        if message.partition_count != self._shelf.count or len(partitions) != len(message.keys):
+            return Values([MOVED] * len(message.keys))
+        keys = [key if type(key) is str else decode_key(key[0]) for key in message.keys]  # type: ignore[arg-type]
+        values: list[Any] = self._store.peek_many(message.map, keys)  # Any: values and codes
+        now = self._owner.called_at = self._store.now()
+        size = 0
+        for index, value in enumerate(values):
+            if readable[partitions[index]] <= now or value is UNKNOWN:
+                values[index] = SLOW if partitions[index] in self._owner.leads else MOVED
+            elif size > RESPONSE_BYTES - len(value or b"") and size:
+                values[index] = AGAIN
+            elif value is not None:
+                size += len(value)
+        return Values(values)
+
+    # -- operations ----------------------------------------------------------------------------
+
+    def _on_run(self, message: Run, peer: Peer) -> Reply | asyncio.Future[Reply]:
+        self._presence.note(message.caller, peer.nonce)
+        response, size = _Response(), 0
+        for number, age, body in message.attempts:
+            outcome = (
+                AGAIN if size > RESPONSE_BYTES else self._run(message, number, age, body, response)
+            )
+            if type(outcome) is bytes:
+                outcome = AGAIN if size and size + len(outcome) > 2 * RESPONSE_BYTES else outcome
+                size += RESPONSE_BYTES + 1 if outcome == AGAIN else len(outcome)  # type: ignore[arg-type]
+            response.outcomes.append(outcome)
+        self._owner.flush()
+        if self._watches and self._store.files.signal_count != self._signal_count:
+            self._wake()
+        if not response.waits:
+            return Ran(response.outcomes)
+        response.future = asyncio.get_running_loop().create_future()
+        return response.future
+
+    def _run(
+        self, message: Run, number: int, age: float, body: bytes, response: _Response
+    ) -> Outcome:
+        now = self._owner.called_at = self._store.now()
+        try:
+            operation = decode_operation(body)
+            leads = self._admit(operation, now)
+        except CacheError as error:
+            return raised(error)
+        if leads is None:
+            return MOVED
+        try:
+            call = (
+                Call(message.caller, number, message.over)
+                if number and not operation.is_wide
+                else None
+            )
+            outcome: Outcome = self._apply(operation, leads, message.caller, call, age)
+        except UnavailableError:
+            outcome = MOVED
+        except CacheError as error:
+            outcome = raised(error)
+        for lead in leads:
+            if lead.confirmed < lead.history.number:
+                lead.waiting.append((lead.history.number, _Held(response)))
+        return outcome
+
+    def _admit(self, operation: Operation[Any], now: float) -> list[Lead] | None:
+        """Return the partitions of an operation, or None if this member cannot serve it at the moment."""
+        name, part, spot = operation.at
+        if not name or not 0 <= spot >> SLOT_SHIFT < 1 << 16:
+            raise RemoteProtocolError("an operation with an impossible address")
+        scope = (
+            scope_of(part)
+            if operation.is_wide
+            else [(spot >> SLOT_SHIFT) * self._shelf.count >> 16]
+        )
+        if (refusal := self._placement.standing.refusal) is not None:
+            raise NoQuorumError(refusal)
+        config, leads = self._config, []
+        for partition in scope:
+            if (lead := self._owner.leads.get(partition)) is None:
+                return None
+            if self._has_quorums or config.write_quorum:
+                lack = self._lack(lead.row, config.read_quorum, "read_quorum")
+                if operation.writes and not lack:
+                    lack = self._lack(lead.row, config.write_quorum or 1, "write_quorum")
+                if lack is not None:
+                    raise NoQuorumError(lack)
+            if lead.until <= now or (operation.writes and self._is_congested(lead)):
+                return None
+            leads.append(lead)
+        if operation.is_exclusive and (rivals := self._placement.table.rivals):
+            raise NoQuorumError(
+                f"locks are granted on the other side of a split, by {', '.join(one.address for one in rivals)};"
+                " restore the network, or remove those members from `peers` if they are gone for good"
+            )
+        return leads
+
+    def _lack(self, row: Row, quorum: int, option: str) -> str | None:
+        """Return which quorum a partition lacks, or None."""
+        count, wanted = len(self._placement.table.voters), self._config.member_quorum or 1
+        if count < wanted:
+            return (
+                f"the cluster has {count} of the {wanted} members of its member_quorum; start more"
+            )
+        if len(row.replicas) < quorum:
+            return f"a partition has {len(row.replicas)} of the {quorum} replicas of its {option}; start more members"
+        return None
+
+    def _is_congested(self, lead: Lead) -> bool:
+        limits = self._config.limits
+        if len(lead.waiting) >= limits.pending_writes_max:
+            return True
+        for link in lead.links.values():
+            if link.feed.queued_bytes > limits.send_buffer_bytes_max // 2:
+                if link.is_required:
+                    return True
+                link.feed.restart()  # A replica that only joins must not slow the writes.
+        return False
+
+    def _apply(
+        self,
+        operation: Operation[Any],
+        leads: list[Lead],
+        caller: int,
+        call: Call | None,
+        age: float,
+    ) -> bytes:
+        if call is not None:
+            history = leads[0].history
+            if history.knows(caller, call.number):
+                if (result := history.result_of(caller, call.number)) is None:
+                    raise ResultLostError("the write was applied, and its result is gone")
+                return result
+            if age and self._owner.called_at - age < history.replies_since:
+                raise ResultLostError(
+                    "the key's owner has restarted or was lost, so the write may have been applied"
+                )
+        result = self._owner.run(operation, caller, call)
+        if operation.sweeps:
+            for lead in leads:
+                self._owner.note_sweep(lead, operation.at[0])
+        return result
+
+    # -- waits ---------------------------------------------------------------------------------
+
+    async def _on_watch(self, message: Watch, peer: Peer) -> Reply:
+        if all(self._mark(spot) == mark for spot, mark in message.marks):
+            woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            for watched in message.marks:
+                self._watches.setdefault(watched, set()).add(woken)
+            try:
+                await asyncio.wait([woken], timeout=message.seconds)
+            finally:
+                for watched in set(message.marks):
+                    self._watches[watched].discard(woken)
+                    if not self._watches[watched]:
+                        del self._watches[watched]
+        return Marks([self._mark(spot) for spot, _ in message.marks])
+
+    def _mark(self, spot: int) -> int:
+        return self._store.mark(("", b"", spot))
+
+    def _wake(self, *, wakes_all: bool = False) -> None:
+        self._signal_count = self._store.files.signal_count
+        for (spot, mark), waiters in self._watches.items():
+            if wakes_all or self._mark(spot) != mark:
+                for woken in waiters:
+                    if not woken.done():
+                        woken.set_result(None)

@@ -1,0 +1,336 @@
+"""`ClientBackend`: the `ClusterBackend` of a process that is no member.
+
+It connects at its first call, and works from any thread, any event loop and forked children. A blocking caller
+uses a blocking socket, so the process needs no loop and no thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from cache.cluster.calls.backend import ClusterBackend
+from cache.cluster.calls.lines import Lines
+from cache.cluster.calls.messages import FetchRoutes, Routes
+from cache.cluster.client.blocking import SocketLines
+from cache.cluster.client.endpoint import Endpoint
+from cache.cluster.client.host_reads import HostReads
+from cache.cluster.config import ClusterConfig
+from cache.cluster.discovery.finder import Finder
+from cache.cluster.environment import Environment
+from cache.cluster.ids import Address
+from cache.cluster.system import system_environment
+from cache.cluster.transport.names import is_name
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import Reply, Request
+from cache.entries import UNKNOWN
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    ConfigError,
+    JoinRefusedError,
+    NoQuorumError,
+    UnavailableError,
+)
+from cache.features.drivers import drive, is_blocking
+from cache.keys import Key
+from cache.metrics import Metrics
+from cache.store.folder import Place
+from cache.store.operation import Operation
+from cache.store.policies import MapPolicy, Policies, Rules
+from cache.store.rows import Totals
+from cache.store.settings import Statement
+from cache.threads import running_loop
+
+R = TypeVar("R")
+
+ASK_TIMEOUT: Final = 1.0
+"""Seconds that one member has to send its routes, before the next is asked."""
+
+DISCOVERY_INTERVAL: Final = 1.0
+
+
+class ClientBackend(ClusterBackend):
+    """Reaches a cluster through `config.peers` and `config.discovery`.
+
+    Args:
+        config: the settings of the connections.
+        place: for a worker: the store of its host, from which it reads the keys that the host owns.
+        statement: the settings that a worker states there.
+        on_unreachable: called with an address at which nobody listens. It may start a member.
+        on_first_run: awaited before the first call of each process.
+        environment: the source of time, randomness and network; the real ones by default.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        *,
+        place: Place | None = None,
+        statement: Statement | None = None,
+        on_unreachable: Callable[[Address], None] | None = None,
+        on_first_run: Callable[[], Awaitable[None]] | None = None,
+        environment: Environment | None = None,
+    ) -> None:
+        self.metrics = Metrics()
+        self._environment = environment or system_environment(tls=config.tls, metrics=self.metrics)
+        self._on_unreachable = on_unreachable or (lambda _: None)
+        self._on_first_run = on_first_run
+        self._inherited: list[object] = []
+        super().__init__(config, self._environment.clock.monotonic, self._environment.seed("calls"))
+        self.aliases: dict[Address, Address] = {}
+        """The addresses at which this process reaches members, if they differ from the advertised ones."""
+        self._host = HostReads(place, statement or Statement(0.0), self.tally) if place else None
+        self._policies = Policies()
+        self._found: tuple[float, list[Address]] = -DISCOVERY_INTERVAL, []
+        self._failure: CacheError | None = None
+
+    def __repr__(self) -> str:
+        return f"the cluster at {', '.join(self.config.peers) or self.config.discovery!r}"
+
+    @property
+    def name(self) -> str:
+        """The name of this process for others."""
+        return f"process-{self._environment.pid() or 0}"
+
+    def _begin_anew(self) -> None:
+        self.random = self._environment.seed("calls")
+        super()._begin_anew()
+        self._pid = os.getpid()
+        self._is_running = self._on_first_run is None
+        self._endpoints: dict[asyncio.AbstractEventLoop, Endpoint] = {}
+        self._sockets = SocketLines(self.config, self._is_gone, self._on_unreachable)
+
+    # -- connections ---------------------------------------------------------------------------
+
+    async def lines(self) -> Lines:
+        """Return the connections for this caller's driver."""
+        if self._pid != os.getpid():
+            self._inherited.append(self._endpoints)  # Their loops would report lost tasks.
+            self.tasks.leave_to_parent()
+            self._begin_anew()
+        if self.is_closed:
+            raise ClosedError(
+                "this cache was closed; enter it again with `async with`, or open a new one"
+            )
+        if not self._is_running and self._on_first_run is not None:
+            await self._on_first_run()
+            self._is_running = True
+        if (loop := running_loop()) is None or await is_blocking():
+            return self._sockets
+        return (self._endpoints.get(loop) or self.endpoint()).lines
+
+    def endpoint(self) -> Endpoint:
+        """Return the connections of the running loop."""
+        loop, endpoints = asyncio.get_running_loop(), self._endpoints
+        if loop not in endpoints:
+            endpoint = endpoints[loop] = Endpoint(
+                self.config,
+                self._environment,
+                self.metrics,
+                on_silence=lambda address: self._check_on(endpoint, address),
+                on_refused=self._on_unreachable,
+                on_end=lambda: endpoints.pop(loop, None),
+            )
+            endpoint.rpc.detours.members = lambda: list(
+                self.routes.members.values() if self.routes else ()
+            )
+        return endpoints[loop]
+
+    async def request(self, address: Address, message: Request, *, timeout: float) -> Reply:
+        """Send any request once, under either driver. This does not wait for `on_first_run`."""
+        lines = (
+            self._sockets
+            if running_loop() is None or await is_blocking()
+            else self.endpoint().lines
+        )
+        if isinstance(
+            reply := await lines.call(self.aliases.get(address, address), message, timeout),
+            CacheError,
+        ):
+            raise reply
+        return reply
+
+    def _check_on(self, endpoint: Endpoint, address: Address) -> None:
+        async def check() -> None:
+            if await self._has_lost(endpoint.lines, address):
+                endpoint.rpc.disconnect(address)
+
+        self.tasks.spawn(check(), "cache.routes")
+
+    def _is_gone(self, address: Address) -> bool:
+        return drive(self._has_lost(self._sockets, address))
+
+    async def _has_lost(self, lines: Lines, address: Address) -> bool:
+        """Return whether the cluster has gone on without a member, as another one says."""
+        if self.routes is not None and address in self.routes.owners:
+            others = [one for one in self._members() if one != address]
+            with suppress(CacheError):
+                await self._ask(lines, others[:1], self.monotonic() + ASK_TIMEOUT)
+        return self.routes is not None and address not in self.routes.owners
+
+    # -- routes --------------------------------------------------------------------------------
+
+    def _members(self) -> list[Address]:
+        members = list(self.routes.members.values() if self.routes else ())
+        return self.random.sample(members, len(members))
+
+    async def connect(self, timeout: float) -> None:
+        """Fetch the routes now.
+
+        Raises:
+            UnavailableError: no member has sent them within `timeout`.
+            JoinRefusedError: the cluster name, secret or protocol version differs.
+            NoQuorumError: the members that responded may not serve.
+        """
+        lines, deadline = await self.lines(), self.monotonic() + timeout
+        while self.routes is None:
+            await self._find_routes(lines, None, deadline)
+            if self.routes is None and self.monotonic() >= deadline:
+                raise UnavailableError(f"no member responded within {timeout} s: {self._failure}")
+            if self.routes is None:
+                await self._wait_for_routes(0.05)
+
+    def _gave_up(self, error: CacheError | None) -> CacheError:
+        return super()._gave_up(error or self._failure)
+
+    async def _find_routes(self, lines: Lines, hint: Address | None, deadline: float) -> None:
+        if self.is_closed:
+            raise ClosedError("this cache was closed during the call")
+        known = [*([hint] if hint else ()), *self._members()]
+        with suppress(NoQuorumError, JoinRefusedError):  # The seeds may name a side that serves.
+            if await self._ask(lines, known, deadline):
+                return
+        await self._ask(lines, [*await self._seeds(), *known[:1]], deadline)
+
+    async def _ask(self, lines: Lines, addresses: list[Address], deadline: float) -> bool:
+        """Return whether a member has sent or confirmed the routes. Otherwise raise a refusal, if any."""
+        refusal: CacheError | None = None
+        for address in dict.fromkeys(self.aliases.get(one, one) for one in addresses):
+            if (left := deadline - self.monotonic()) <= 0:
+                break
+            request = FetchRoutes(self.routes.table_id if self.routes else 0)
+            reply = await lines.call(address, request, min(left, ASK_TIMEOUT))
+            if isinstance(reply, (Routes, Done)):
+                self._failure = None
+                if isinstance(reply, Routes) and reply.table_id != (
+                    self.routes and self.routes.table_id
+                ):
+                    self._adopt(reply)
+                return True
+            if isinstance(reply, CacheError):
+                self._failure = reply
+                refusal = (
+                    reply
+                    if isinstance(reply, (NoQuorumError, JoinRefusedError, ConfigError))
+                    else refusal
+                )
+        if refusal is not None:
+            raise refusal
+        return False
+
+    def _adopt(self, routes: Routes) -> None:
+        with suppress(TypeError, ConfigError):
+            self._policies = Policies(
+                {name: MapPolicy(**own) for name, own in routes.policies.items()}
+            )
+        if alias := self.aliases.get if self.aliases else None:
+            members = {
+                member: alias(address, address) for member, address in routes.members.items()
+            }
+            routes = replace(
+                routes, members=members, owners=[one and alias(one, one) for one in routes.owners]
+            )
+        self.routes = routes
+
+    async def _seeds(self) -> list[Address]:
+        if self.config.discovery is None and not any(map(is_name, self.config.peers)):
+            return list(self.config.peers)
+        if self.monotonic() - self._found[0] >= DISCOVERY_INTERVAL:
+            if await is_blocking():
+                with ThreadPoolExecutor(1) as pool:  # A discovery needs an event loop.
+                    found = pool.submit(asyncio.run, self._discover()).result()
+            else:
+                found = await self._discover()
+            self._found = self.monotonic(), found or self._found[1]
+        return self._found[1]
+
+    async def _discover(self) -> list[Address]:
+        finder = Finder(self.config, self.metrics)
+        finder.has_dns = (
+            self._environment.has_dns and self.config.tls is None
+        )  # TLS checks the names.
+        try:
+            await finder.enter(self.config)
+            return await finder.find()
+        finally:
+            await finder.withdraw()
+
+    def rules(self, name: str) -> Rules:
+        """Return the policy of a map, as a member has stated it."""
+        return self._policies.of(name)
+
+    # -- calls ---------------------------------------------------------------------------------
+
+    def peek(self, name: str, key: Key) -> bytes | None:
+        """Return the value of a key that this worker's host owns, or `UNKNOWN`."""
+        if self._host is None or self.is_closed or not self._is_running:
+            return UNKNOWN  # type: ignore[no-any-return]
+        return self._host.peek(name, key)
+
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key."""
+        return (
+            [UNKNOWN] * len(keys) if self._host is None else [self.peek(name, key) for key in keys]
+        )
+
+    def totals_here(self, name: str) -> Totals:
+        """Return the totals of a map on this worker's host, backups included."""
+        return Totals() if self._host is None else self._host.totals(name)
+
+    def take_seat(self) -> None:
+        """Open the host's store and state this worker's settings there, or do nothing without a place.
+
+        Raises:
+            BusyError: try again.
+        """
+        if self._host is not None:
+            self._host.enter()
+
+    def send(self, operation: Operation[R]) -> None:
+        """Run an operation now, or in a task if that would block an event loop."""
+        if self.routes is None or self.is_closed:
+            return
+        if running_loop() is not None:
+            self.tasks.spawn(self.run(operation), "cache.send")
+            return
+        with suppress(CacheError):
+            drive(self.run(operation))
+
+    def reopen(self) -> None:
+        """Accept calls again after `close`."""
+        self.is_closed = False
+
+    async def close(self) -> None:
+        """Cancel loads, close the connections and leave the host's store. Idempotent."""
+        if self._pid != os.getpid():
+            self.tasks.leave_to_parent()
+            self._begin_anew()
+        self.is_closed, self._is_running, self.routes = True, self._on_first_run is None, None
+        try:
+            await self.tasks.cancel()
+        finally:
+            self._sockets.close()
+            if self._host is not None:
+                self._host.leave()
+            endpoints = self._endpoints.copy()
+            for endpoint in endpoints.values():
+                endpoint.end()
+        if (loop := running_loop()) in endpoints and loop and not await is_blocking():
+            await asyncio.wait([endpoints[loop].task])

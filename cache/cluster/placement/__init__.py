@@ -1,0 +1,1 @@
+"""Placement: which members hold each partition, and when they may serve it."""

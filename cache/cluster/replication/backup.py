@@ -1,0 +1,142 @@
+"""`Backup`: takes the records and copies that owners send."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cache.cluster.ids import MemberId
+from cache.cluster.placement.service import Placement
+from cache.cluster.replication.messages import (
+    Copy,
+    Item,
+    Open,
+    Position,
+    Record,
+    Replicate,
+    Replicated,
+)
+from cache.cluster.replication.replicas import Replica, Replicas
+from cache.cluster.transport.rpc import Peer
+from cache.cluster.wire.messages import exact_decoder
+from cache.errors import NotOwnerError, RemoteProtocolError
+from cache.store.changes import SWEEP, Change, absence_of, mark_of
+
+_decode = exact_decoder(msgspec.msgpack.Decoder(list[Item]), "a list of records")
+
+_STORED = Replicated()
+
+
+class Backup:
+    """The receiving side of replication."""
+
+    def __init__(self, replicas: Replicas, placement: Placement) -> None:
+        self._replicas = replicas
+        self._placement = placement
+        self._numbers: dict[MemberId, int] = {}
+        self._pieces: dict[MemberId, bytearray] = {}
+
+    def forget_absent(self) -> None:
+        """Take no more records from members that no longer own their partitions."""
+        standing = self._placement.standing
+        for partition, replica in self._replicas.held.items():
+            if replica.source is not None and not standing.is_owner(replica.source, partition):
+                replica.source = None
+        for member in self._numbers.keys() - self._placement.table.present.keys():
+            del self._numbers[member]
+            self._pieces.pop(member, None)
+
+    def on_replicate(self, message: Replicate, peer: Peer) -> Replicated:
+        """Store the items of a message, in one transaction for each shard."""
+        if (owner := peer.member) is None:
+            raise RemoteProtocolError("only members replicate")
+        if self._placement.standing.effective is None or message.number <= self._numbers.get(
+            owner, 0
+        ):
+            raise NotOwnerError(
+                "this member has no table yet, or the sender has given this message up"
+            )
+        self._numbers[owner] = message.number
+        if (whole := self._joined(message, owner)) is None:
+            return _STORED
+        opened: dict[int, tuple[Position, int]] = {}
+        refused: list[int] = []
+        changes: list[Change] = []
+        touched: dict[int, Replica] = {}
+        try:
+            for item in _decode(whole):
+                replica = self._accept(item, owner)
+                if replica is None:
+                    refused.append(item.partition)
+                elif isinstance(item, Open):
+                    opened[item.partition] = replica.history.position, replica.history.floor
+                else:
+                    touched[item.partition] = replica
+                    self._note(item, replica, changes, message.now)
+            if touched:
+                self._placement.follow_time(message.now)
+                self._replicas.take(changes)
+        except BaseException:
+            for replica in touched.values():
+                replica.source = None
+                replica.history.lose_place()
+            raise
+        finally:
+            for replica in touched.values():
+                self._replicas.save(replica)
+        return Replicated(opened, tuple(refused)) if opened or refused else _STORED
+
+    def _joined(self, message: Replicate, owner: MemberId) -> bytes | None:
+        if not (message.offset or message.has_more):
+            return message.items
+        pieces = self._pieces.pop(owner, bytearray()) if message.offset else bytearray()
+        if len(pieces) != message.offset:
+            raise NotOwnerError("a piece of this message is missing")
+        pieces += message.items
+        if message.has_more:
+            self._pieces[owner] = pieces
+            return None
+        return bytes(pieces)
+
+    def _accept(self, item: Item, owner: MemberId) -> Replica | None:
+        replica = self._replicas.held.get(item.partition)
+        if replica is None:
+            return None
+        if isinstance(item, Open):
+            table, coming = self._placement.standing.effective, self._placement.standing.stored
+            if table is None or coming is None or item.epoch < replica.fence:
+                return None
+            born = self._replicas.shelf.cells.born[item.partition]
+            is_current = born == table.rows[item.partition].born == coming.rows[item.partition].born
+            if not is_current or not self._placement.standing.is_owner(owner, item.partition):
+                return None
+            if self._placement.standing.is_owner(self._placement.member, item.partition):
+                return None
+            replica.source, replica.fence, replica.doomed = owner, item.epoch, None
+        elif isinstance(item, Record) and replica.doomed is None:
+            if replica.source == owner and item.number != replica.history.number + 1:
+                replica.source = None
+        return replica if replica.source == owner else None
+
+    def _note(
+        self, item: Record | Copy, replica: Replica, changes: list[Change], now: float
+    ) -> None:
+        history = replica.history
+        if isinstance(item, Copy) and replica.doomed is None:
+            # Earlier items of this message may have rows that the store does not list yet.
+            self._replicas.take(changes)
+            changes.clear()
+            history.lose_place()
+            self._replicas.save(replica)
+            replica.doomed = set(self._replicas.marks(item.partition) if item.is_whole else ())
+        changes += item.changes
+        if replica.doomed is not None:
+            replica.doomed.difference_update(map(mark_of, item.changes))
+        if isinstance(item, Record):
+            if replica.doomed is None:
+                history.append(item.epoch, item.changes)
+            if item.call is not None:
+                history.remember(item.call, item.result, now)
+        elif item.past is not None:
+            changes += [absence_of(mark) for mark in replica.doomed or () if mark[0] != SWEEP]
+            replica.doomed = None
+            history.adopt(item.past)

@@ -1,0 +1,219 @@
+"""`Feed`: the stream from an owner to one other member, with the records and copies of all their partitions.
+
+One message is on its way at a time, so items arrive in order, and those that gather meanwhile share the next.
+After a failure, each partition is opened again, and catches up from the position that its replica states.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from msgspec.msgpack import encode
+
+from cache.cluster.ids import Address
+from cache.cluster.replication.leads import Link
+from cache.cluster.replication.messages import (
+    Copy,
+    Item,
+    Open,
+    Position,
+    Record,
+    Replicate,
+    Replicated,
+)
+from cache.cluster.replication.replicas import Replicas
+from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.wire.registry import Reply
+from cache.errors import CacheError
+
+PIECE_BYTES: Final = 1 << 20
+TIMEOUT: Final = 10.0
+RETRY_MIN: Final = 0.005
+RETRY_MAX: Final = 0.25
+
+COPY_ROWS: Final = 512
+COPY_ROWS_BUSY: Final = 12
+"""Rows of a copy in one message, and that number while callers are being served."""
+
+
+class Feed:
+    """The stream to one member.
+
+    Args:
+        numbers: numbers the messages of all feeds.
+        is_busy: returns whether callers are being served.
+        on_progress: called when the last copy has ended.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        rpc: RpcEndpoint,
+        replicas: Replicas,
+        numbers: Iterator[int],
+        is_busy: Callable[[], bool],
+        on_progress: Callable[[], None],
+    ) -> None:
+        self._address = address
+        self._rpc = rpc
+        self._replicas = replicas
+        self._numbers = numbers
+        self._is_busy = is_busy
+        self._on_progress = on_progress
+        self.links: dict[Link, None] = {}
+        self._new: dict[Link, None] = {}
+        self._copying: dict[Link, None] = {}
+        self._queue: list[tuple[Link, Item]] = []
+        self.queued_bytes = 0
+        self.waits_since = math.inf
+        """The store's time since which a message has got no response."""
+        self._is_sending = False
+        self._pause = 0.0
+        self._retry: asyncio.TimerHandle | None = None
+
+    def add(self, link: Link) -> None:
+        """Begin, or begin again, to bring a replica up to date."""
+        link.is_live = link.is_complete = False
+        self._copying.pop(link, None)
+        self.links[link] = self._new[link] = None
+
+    def remove(self, link: Link) -> None:
+        """Send nothing new to a replica."""
+        link.is_live = False
+        for held in (self.links, self._new, self._copying):
+            held.pop(link, None)
+
+    def put(self, link: Link, record: Record, size: int) -> None:
+        """Queue a record for the next `flush`."""
+        self._queue.append((link, record))
+        self.queued_bytes += size
+
+    def close(self) -> None:
+        """Stop retrying."""
+        if self._retry is not None:
+            self._retry.cancel()
+
+    def flush(self) -> None:
+        """Send what has gathered, unless a message is on its way."""
+        if self._is_sending:
+            return
+        if self._new and self._retry is None:
+            self._queue += [
+                (link, Open(link.lead.partition, link.lead.row.epoch)) for link in self._new
+            ]
+            self._new.clear()
+        if self._copying:
+            self._is_sending = True  # Reading rows may evict, which flushes.
+            try:
+                self._copy()
+            except CacheError:
+                self.restart()
+            self._is_sending = False
+        if self._queue:
+            sent, self._queue, self.queued_bytes = self._queue, [], 0
+            self._send(sent, encode([item for _, item in sent]), 0)
+
+    def _copy(self) -> None:
+        """Queue the next rows. Writes wait for a replica that is in sync, so its copy goes first."""
+        is_urgent = any(link.is_required for link in self._copying)
+        room = COPY_ROWS if is_urgent or not self._is_busy() else COPY_ROWS_BUSY
+        while room > 0 and self._copying:
+            link = next((one for one in self._copying if one.is_required or not is_urgent), None)
+            if link is None:
+                return
+            lead = link.lead
+            if not link.is_live:
+                link.is_live = True
+                missing = lead.history.missed_at(link.position)
+                link.is_whole = missing is None
+                link.missing = self._replicas.marks(lead.partition) if missing is None else missing
+            changes = self._replicas.export(link.missing, room)
+            past = None if link.missing else lead.history.export()
+            self._queue.append((link, Copy(lead.partition, link.is_whole, changes, past)))
+            if past is None:
+                return
+            del self._copying[link]
+            room -= 1 + len(changes) + len(past.marks) // 8
+
+    def _send(self, sent: list[tuple[Link, Item]], items: bytes, offset: int) -> None:
+        now, end = self._replicas.store.now(), offset + PIECE_BYTES
+        self._is_sending, self.waits_since = True, min(self.waits_since, now)
+        message = Replicate(next(self._numbers), now, items[offset:end], offset, end < len(items))
+        call = self._rpc.call(self._address, message, timeout=TIMEOUT)
+        call.add_done_callback(partial(self._on_reply, sent, items, end))
+        self._rpc.flush(self._address)
+
+    def _on_reply(
+        self, sent: list[tuple[Link, Item]], items: bytes, end: int, call: asyncio.Future[Reply]
+    ) -> None:
+        self._is_sending = False
+        if (
+            call.cancelled()
+            or call.exception()
+            or not isinstance(reply := call.result(), Replicated)
+        ):
+            self.restart()
+            return
+        self.waits_since = math.inf
+        if end < len(items):
+            self._send(sent, items, end)
+            return
+        has_caught_up = False
+        for link, item in sent:
+            if link not in self.links or link in self._new:
+                continue
+            if reply.refused and item.partition in reply.refused:
+                self.add(link)
+                self._retry_later()
+            elif isinstance(item, Record):
+                if link.is_complete:
+                    link.acked = item.number
+                    link.lead.advance()
+            elif isinstance(item, Open):
+                has_caught_up |= self._on_opened(link, *reply.opened[item.partition])
+            elif item.past is not None:
+                has_caught_up |= _complete(link, item.past.number)
+        if not reply.refused and self._retry is None:
+            self._pause = 0.0
+        if has_caught_up and not self._copying:
+            self._on_progress()
+        self.flush()
+
+    def _on_opened(self, link: Link, position: Position, floor: int) -> bool:
+        history = link.lead.history
+        link.position = position
+        if position == history.position and floor <= history.floor:
+            link.is_live = True
+            return _complete(link, history.number)
+        self._copying[link] = None
+        return False
+
+    def restart(self) -> None:
+        """Drop what is queued, and let each replica catch up."""
+        self._queue, self.queued_bytes = [], 0
+        for link in self.links:
+            self.add(link)
+        self._retry_later()
+
+    def _retry_later(self) -> None:
+        if self._retry is None and self.links:
+            self._pause = min(2 * self._pause or RETRY_MIN, RETRY_MAX)
+            self._retry = asyncio.get_running_loop().call_later(self._pause, self._on_retry)
+
+    def _on_retry(self) -> None:
+        self._retry = None
+        self.flush()
+
+
+def _complete(link: Link, number: int) -> bool:
+    """Note that a replica has all records up to `number`, and return whether it is not in sync yet."""
+    is_new = not link.is_required
+    if is_new:
+        link.is_required, link.needs = True, link.lead.history.number
+    link.is_complete, link.acked = True, number
+    link.lead.advance()
+    return is_new

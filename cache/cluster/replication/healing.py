@@ -1,0 +1,188 @@
+"""Heals a split: the owner of a partition takes in what the other side has written since.
+
+A key that one side has written gets that write, and a key that both have written is dropped. A sweep of a map
+counts against every key that the other side has written there. What a log no longer shows is dropped, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from cache.cluster.placement.service import Placement
+from cache.cluster.placement.table import Healing, Table
+from cache.cluster.replication.leads import Lead
+from cache.cluster.replication.messages import Reconcile, Written
+from cache.cluster.replication.owner import Owner
+from cache.cluster.replication.replicas import Replicas
+from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.errors import CacheError, NotOwnerError, RemoteProtocolError
+from cache.logs import GuardedLogger
+from cache.store.changes import ENTRY, RECORD, SWEEP, Change, EntryChange, Mark, absence_of, mark_of
+
+logger = GuardedLogger(__name__)
+
+STEP_ROWS: Final = 512
+AT_ONCE: Final = 32
+REPORTS_MAX: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class MergeReport:
+    """What this member, as an owner, did when one split healed."""
+
+    table: str
+    """The first table that included both sides."""
+    compared: int = 0
+    """The keys that the other side had written."""
+    won: int = 0
+    """How many of those writes were taken."""
+    lost: int = 0
+    """The keys that were dropped, because both sides may have written them."""
+    complete: bool = False
+    """Whether all its partitions have been healed."""
+
+
+def merge(
+    healing: Healing, theirs: list[Change], own: Collection[Mark] | None, held: Collection[Mark]
+) -> tuple[list[Change], list[Mark]]:
+    """Return the changes to take, and the entries to drop before. Pure.
+
+    Args:
+        healing: the other side.
+        theirs: the rows that it has written.
+        own: the rows that this side has written, or None if they are unknown.
+        held: the rows that this side has.
+    """
+    written = set(own) if own is not None and healing.since else None
+    own_sweeps = {mark[1] for mark in written or () if mark[0] == SWEEP}
+    sweeps = {mark[1] for mark in map(mark_of, theirs) if mark[0] == SWEEP}
+    doubtful = held if written is None or healing.is_blank else written
+    taken, dropped = (
+        list[Change](),
+        [mark for mark in doubtful if mark[0] == ENTRY and mark[1] in sweeps],
+    )
+    for change in theirs:
+        mark = mark_of(change)
+        is_contested = written is None or mark in written
+        if mark[0] == ENTRY and (is_contested or mark[1] in own_sweeps):
+            dropped.append(mark)
+        elif not is_contested or (mark[0] == RECORD and healing.since and mark not in held):
+            taken.append(change)  # A queued write is never dropped for nothing.
+    return taken, dropped
+
+
+class Healer:
+    """Both ends of healing on one member."""
+
+    def __init__(
+        self, replicas: Replicas, owner: Owner, placement: Placement, rpc: RpcEndpoint
+    ) -> None:
+        self._replicas = replicas
+        self._owner = owner
+        self._placement = placement
+        self._rpc = rpc
+        self._done: dict[Lead, tuple[Healing, ...]] = {}
+        self.reports: list[MergeReport] = []
+        self.listeners: list[Callable[[MergeReport], None]] = []
+        rpc.register(Reconcile, self._on_reconcile)
+
+    def _on_reconcile(self, message: Reconcile, peer: Peer) -> Written:
+        table, me = self._placement.standing.effective, self._placement.member
+        if table is None or message.partition >= len(table.rows):
+            raise NotOwnerError("this member has no table yet")
+        row = table.rows[message.partition]
+        if peer.member != row.owner or all(one.source != me for one in row.healing):
+            raise NotOwnerError("the table does not name this member as a source")
+        marks, is_known = message.marks, True
+        if marks is None:
+            marks = self._replicas.get(message.partition).history.written_since(message.since)
+        if marks is None:
+            marks = [mark for mark in self._replicas.marks(message.partition) if mark[0] == RECORD]
+            is_known = False
+        return Written(self._replicas.export(marks, STEP_ROWS), marks, is_known)
+
+    def healed(self) -> tuple[int, ...]:
+        """Return the partitions that are healed, and whose holders have the outcome."""
+        return tuple(
+            lead.partition
+            for lead, healing in self._done.items()
+            if lead.row.healing == healing and lead.confirmed == lead.history.number
+        )
+
+    def due(self) -> list[Lead]:
+        """Return the partitions that wait for `heal`."""
+        leads = self._owner.leads
+        self._done = {
+            lead: healing
+            for lead, healing in self._done.items()
+            if leads.get(lead.partition) is lead and lead.row.healing
+        }
+        return [
+            one
+            for one in leads.values()
+            if one.row.healing and self._done.get(one) != one.row.healing
+        ]
+
+    async def heal(self) -> None:
+        """Heal all partitions that are due."""
+        self.reports = [
+            *self.reports[1 - REPORTS_MAX :],
+            MergeReport(str(self._placement.table.id)),
+        ]
+        while due := self.due():
+            outcomes = await asyncio.gather(*map(self._heal, due[:AT_ONCE]), return_exceptions=True)
+            for error in filter(None, outcomes):
+                if not isinstance(error, CacheError):
+                    raise error
+            if any(outcomes):
+                await asyncio.sleep(0.02)
+        report = self.reports[-1] = replace(self.reports[-1], complete=True)
+        self._placement.ask_for_round()
+        logger.warning("cluster.healed taken=%d dropped=%d", report.won, report.lost)
+        for listener in self.listeners:
+            listener(report)
+
+    async def _heal(self, lead: Lead) -> None:
+        table, healings = self._placement.table, lead.row.healing
+        for healing in (one for one in healings if one not in self._done.get(lead, ())):
+            theirs, is_known = await self._fetch(table, lead.partition, healing)
+            if self._owner.leads.get(lead.partition) is not lead or lead.row.healing != healings:
+                return
+            own, held = (
+                lead.history.written_since(healing.since),
+                set(self._replicas.marks(lead.partition)),
+            )
+            taken, dropped = merge(healing, theirs, own, held)
+            if not is_known:
+                dropped = [mark for mark in held if mark[0] == ENTRY]
+            self._replicas.take([*map(absence_of, dropped), *taken], is_copy=False)
+            self._count(theirs, taken, held.intersection(dropped))
+        self._done[lead] = healings
+
+    async def _fetch(
+        self, table: Table, partition: int, healing: Healing
+    ) -> tuple[list[Change], bool]:
+        changes, is_known, request = list[Change](), True, Reconcile(partition, healing.since)
+        while True:
+            reply = await self._rpc.call(table.addresses[healing.source], request, timeout=10.0)
+            if not isinstance(reply, Written):
+                raise RemoteProtocolError(f"{type(reply).__name__} in response to Reconcile")
+            changes += reply.changes
+            is_known &= reply.is_known
+            if not reply.rest:
+                return changes, is_known
+            request = Reconcile(partition, healing.since, reply.rest)
+
+    def _count(
+        self, theirs: Iterable[Change], taken: Iterable[Change], dropped: Collection[Mark]
+    ) -> None:
+        compared, won = (
+            sum(isinstance(one, EntryChange) for one in some) for some in (theirs, taken)
+        )
+        old = self.reports[-1]
+        self.reports[-1] = replace(
+            old, compared=old.compared + compared, won=old.won + won, lost=old.lost + len(dropped)
+        )

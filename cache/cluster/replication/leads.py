@@ -1,0 +1,111 @@
+"""`Lead`: the owner's state of one partition: who must confirm a record, and who waits for that."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import TYPE_CHECKING, Protocol
+
+from cache.cluster.ids import MemberId
+from cache.cluster.placement.table import Row
+from cache.cluster.replication.messages import Position
+from cache.cluster.replication.replicas import Replica
+from cache.cluster.replication.shelf import Shelf
+from cache.store.changes import Mark
+
+if TYPE_CHECKING:
+    from cache.cluster.replication.feed import Feed
+
+
+class Waiter(Protocol):
+    """A response that is held back."""
+
+    def confirm(self) -> None:
+        """Take note that all replicas in sync have the record."""
+
+    def abandon(self) -> None:
+        """Take note that this member no longer owns the partition."""
+
+
+class Link:
+    """One other holder of one partition, as its owner sees it.
+
+    It is new, then opened, then `is_live`, which lets records flow, and `is_complete` once it has caught up.
+    """
+
+    __slots__ = (
+        "acked",
+        "feed",
+        "is_complete",
+        "is_live",
+        "is_required",
+        "is_whole",
+        "lead",
+        "missing",
+        "needs",
+        "position",
+    )
+
+    def __init__(self, lead: Lead, feed: Feed) -> None:
+        self.lead = lead
+        self.feed = feed
+        self.is_live = self.is_complete = self.is_whole = False
+        self.is_required = False
+        """Whether records wait for it. They do from before a table can list it as in sync."""
+        self.acked = -1
+        self.needs = 0
+        """The last record that may have been confirmed without it."""
+        self.position: Position
+        self.missing: list[Mark] = []
+
+
+class Lead:
+    """One partition that this member owns."""
+
+    __slots__ = (
+        "_shelf",
+        "confirmed",
+        "history",
+        "links",
+        "partition",
+        "replica",
+        "row",
+        "until",
+        "waiting",
+    )
+
+    def __init__(self, replica: Replica, row: Row, shelf: Shelf) -> None:
+        self._shelf = shelf
+        self.partition = replica.partition
+        self.replica = replica
+        self.history = replica.history
+        self.row = row
+        self.links: dict[MemberId, Link] = {}
+        self.confirmed = -1
+        """The last record that all required holders have."""
+        self.until = -math.inf
+        """The store's time until which this member may serve the partition."""
+        self.waiting: deque[tuple[int, Waiter]] = deque()
+
+    def advance(self) -> None:
+        """Release what the required holders have confirmed."""
+        number = confirmed = self.history.number
+        for link in self.links.values():
+            if link.is_required and link.acked < confirmed:
+                confirmed = link.acked
+        if confirmed > self.confirmed:
+            self.confirmed = confirmed
+        if self.confirmed == number:
+            self._shelf.cells.readable[self.partition] = self.until
+        waiting = self.waiting
+        while waiting and waiting[0][0] <= self.confirmed:
+            waiting.popleft()[1].confirm()
+
+    def end(self) -> None:
+        """Stop owning the partition."""
+        self.until = self._shelf.cells.readable[self.partition] = -math.inf
+        for link in self.links.values():
+            link.feed.remove(link)
+        self.links.clear()
+        while self.waiting:
+            self.waiting.popleft()[1].abandon()

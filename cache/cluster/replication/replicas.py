@@ -1,0 +1,144 @@
+"""`Replicas`: a member's copies of partitions, whether it owns them or not."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeVar
+
+from cache.cluster.ids import MemberId
+from cache.cluster.replication.history import EMPTY, UNKNOWN, History
+from cache.cluster.replication.messages import Position
+from cache.cluster.replication.rows import (
+    DropRows,
+    ExportRows,
+    ListRows,
+    TakeRows,
+    by_shard,
+    shard_at,
+)
+from cache.cluster.replication.shelf import Shelf
+from cache.errors import IndeterminateError, UnavailableError
+from cache.store.addresses import SHARD_SHIFT
+from cache.store.changes import Change, Mark, RecordChange
+from cache.store.header import VOIDS
+from cache.store.operation import Operation
+from cache.store.shards import BusyError
+
+R = TypeVar("R")
+
+LOG_BYTES: Final = 64 << 20
+LOG_BYTES_MIN: Final = 16 << 10
+"""The memory of the logs of all partitions together, and the least for one."""
+
+SPINS: Final = 50
+"""Attempts at a locked file. Workers write to it only to state their settings and their counts."""
+
+
+class Replica:
+    """One partition on one member."""
+
+    __slots__ = ("doomed", "fence", "history", "partition", "source")
+
+    def __init__(self, partition: int, history: History) -> None:
+        self.partition = partition
+        self.history = history
+        self.source: MemberId | None = None
+        """The owner whose records it takes."""
+        self.fence = 0
+        """The highest epoch in which an owner has opened it."""
+        self.doomed: set[Mark] | None = None
+        """During a copy: the rows that go at its end, unless the owner names them."""
+
+
+class Replicas:
+    """The rows and the histories of a member."""
+
+    def __init__(self, shelf: Shelf) -> None:
+        self.shelf = shelf
+        self.store = shelf.store
+        self.held: dict[int, Replica] = {}
+        self.on_upkeep: Callable[[], None] = lambda: None
+        """Called when the store has evicted entries beside an operation that was no caller's."""
+
+    def get(self, partition: int) -> Replica:
+        """Return a replica. One from before a restart knows only its position."""
+        if (replica := self.held.get(partition)) is None:
+            cells = self.shelf.cells
+            known = cells.epochs[partition], cells.positions[partition]
+            replica = self._begin(partition, UNKNOWN if cells.doubts[partition] else known)
+        return replica
+
+    def _begin(self, partition: int, position: Position) -> Replica:
+        bytes_max = max(LOG_BYTES_MIN, LOG_BYTES // self.shelf.count)
+        replica = self.held[partition] = Replica(
+            partition, History(position, self.store.now(), bytes_max)
+        )
+        self.save(replica)
+        return replica
+
+    def save(self, replica: Replica) -> None:
+        """Note that a replica's rows are those of its last record."""
+        cells, partition, history = self.shelf.cells, replica.partition, replica.history
+        cells.doubts[partition] = 1
+        cells.epochs[partition], cells.positions[partition] = history.epoch, history.number
+        cells.doubts[partition] = 0
+
+    def attempt(self, operation: Operation[R]) -> R:
+        """Run an operation. The caller must take its changes from `Files.committed`.
+
+        Raises:
+            UnavailableError: a stopped worker is in the way.
+        """
+        for _ in range(SPINS):
+            try:
+                return self.store.run(operation)
+            except BusyError as error:
+                reason = str(error)
+                os.sched_yield()
+            except (
+                IndeterminateError
+            ):  # The rows may now differ from the log, so they count as lost.
+                self.store.files.header.numbers[VOIDS] += 1
+                self.shelf.cells.end_reads()
+                raise
+        raise UnavailableError(reason)
+
+    def run(self, operation: Operation[R]) -> R:
+        """Run an operation of the member's own, and log what it has changed in partitions that it owns."""
+        result = self.attempt(operation)
+        if self.store.files.committed:
+            self.on_upkeep()
+        return result
+
+    def take(self, changes: Iterable[Change], *, is_copy: bool = True) -> None:
+        """Make rows what the changes say."""
+        shards: dict[int, list[Change]] = {}
+        for change in changes:
+            shards.setdefault(change.spot >> SHARD_SHIFT, []).append(change)
+        for some in shards.values():
+            self.run(TakeRows(shard_at(some[0].spot), some, is_copy))
+
+    def marks(self, partition: int) -> list[Mark]:
+        """Return the names of a partition's rows."""
+        shards = by_shard([partition], self.shelf.count)
+        return [mark for at, _ in shards for mark in self.run(ListRows(at, partition))]
+
+    def export(self, marks: list[Mark], limit: int) -> list[Change]:
+        """Return some rows as they are now, and remove them from the end of `marks`."""
+        if not marks:
+            return []
+        changes, marks[-limit:] = self.run(ExportRows(shard_at(marks[-1][3]), marks[-limit:]))
+        return changes
+
+    def drop(self, partitions: Sequence[int], born: Sequence[int]) -> list[RecordChange]:
+        """Empty partitions, which are then those of the given `Row.born`. Return their queued writes."""
+        cells, queued = self.shelf.cells, list[RecordChange]()
+        for partition in partitions:
+            cells.born[partition] = 0
+        for at, some in by_shard(partitions, self.shelf.count):
+            queued += self.run(DropRows(at, some))
+        for partition, table_id in zip(partitions, born, strict=True):
+            self._begin(partition, EMPTY)
+            cells.born[partition] = table_id
+        return queued

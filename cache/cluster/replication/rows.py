@@ -1,0 +1,104 @@
+"""The operations with which a member copies and drops the rows of partitions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, cast
+
+from cache.store.addresses import SHARD_SHIFT, At, spans_of
+from cache.store.changes import Change, Mark, RecordChange, size_of
+from cache.store.member_rows import MemberRows
+from cache.store.operation import Operation
+from cache.store.rows import Rows
+
+STEP_BYTES: Final = 512 << 10
+
+
+def shard_at(spot: int) -> At:
+    """Return an address in the shard of a spot."""
+    return "", b"", spot
+
+
+def by_shard(partitions: Iterable[int], count: int) -> Iterator[tuple[At, list[int]]]:
+    """Yield an address in each shard of some partitions, with those that have rows there."""
+    found: dict[int, list[int]] = {}
+    for partition in partitions:
+        for low, _ in spans_of(partition, count):
+            found.setdefault(low >> SHARD_SHIFT, []).append(partition)
+    return ((shard_at(shard << SHARD_SHIFT), some) for shard, some in found.items())
+
+
+class TakeRows(Operation[bool], frozen=True):
+    """Makes rows what the changes say."""
+
+    changes: list[Change]
+    is_copy: bool = True
+
+    def try_alone(self, rows: Rows, now: float) -> bool | None:
+        is_lone = self.is_copy and len(self.changes) == 1
+        return (is_lone and cast(MemberRows, rows).take_alone(self.changes[0], now)) or None
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        cast(MemberRows, rows).take(self.changes, now, is_copy=self.is_copy)
+        return True
+
+
+class ListRows(Operation[list[Mark]], frozen=True):
+    """Returns the names of a partition's rows."""
+
+    partition: int
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> list[Mark]:
+        return cast(MemberRows, rows).marks(self.partition)
+
+
+class ExportRows(Operation[tuple[list[Change], list[Mark]]], frozen=True):
+    """Returns rows of one shard, up to `STEP_BYTES`, and the marks that are left. The last mark is first."""
+
+    marks: list[Mark]
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> tuple[list[Change], list[Mark]]:
+        changes, left, size = list[Change](), list(self.marks), 0
+        while (
+            left and size < STEP_BYTES and left[-1][3] >> SHARD_SHIFT == self.at[2] >> SHARD_SHIFT
+        ):
+            for found in cast(MemberRows, rows).export(left.pop()):
+                if isinstance(found, tuple):
+                    left.append(found)
+                else:
+                    changes.append(found)
+                    size += size_of(found)
+        return changes, left
+
+
+class DropRows(Operation[list[RecordChange]], frozen=True):
+    """Removes partitions, and returns their writes for databases."""
+
+    partitions: list[int]
+    removes = True
+
+    def apply(self, rows: Rows, now: float) -> list[RecordChange]:
+        return [found for one in self.partitions for found in cast(MemberRows, rows).drop(one)]
+
+
+class EndLoads(Operation[bool], frozen=True):
+    """Ends the running loads of partitions that this member is about to own."""
+
+    partitions: list[int]
+    removes = True
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        for partition in self.partitions:
+            cast(MemberRows, rows).end_loads_in(partition)
+        return True
+
+
+class CountShares(Operation[list[tuple[int, int, int]]], frozen=True):
+    """Returns the number, the entries and the bytes of each partition, for one map or for all."""
+
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> list[tuple[int, int, int]]:
+        return cast(MemberRows, rows).shares(self.at[0] or None)
