@@ -2,57 +2,83 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.caller import GroupCaller
-from cache.cluster.consistent.earlier_log import (
-    reject_earlier_log,
-    reject_other_folder,
-    reject_other_host_folder,
-)
+from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.group import Group
-from cache.cluster.consistent.shared_group import SharedGroup
+from cache.cluster.consistent.machine import ConsistentMachine
+from cache.cluster.discovery.hosts import HOST, majority_of
+from cache.cluster.environment import Environment
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.giving_up import GivingUp
 from cache.cluster.raft.host import RaftHost, group_of
 from cache.cluster.raft.reports import digests, info, members
+from cache.cluster.raft.route import DirectRoute, LongPolls
 from cache.cluster.raft.status import GroupInfo
+from cache.cluster.relay.groups import GroupRelay
+from cache.cluster.scope import Scope
+from cache.cluster.transport.rpc import RpcEndpoint
+from cache.metrics import Metrics
+
+if TYPE_CHECKING:
+    from cache.storage.base import Storage
 
 
 class ConsensusService:
-    """Hosts and calls the groups of one node.
+    """Hosts and calls the Raft groups of one node, and relays the calls of its workers.
 
-    Raft replicates the groups, unless all members are processes of this host. Those share a log, and their
-    `callers` are `SharedGroup`s.
+    Args:
+        storage: the store for the logs; None keeps them in memory.
     """
 
     def __init__(
         self,
         *,
-        host: RaftHost,
-        giving_up: GivingUp,
-        callers: Mapping[str, GroupCaller | SharedGroup],
+        config: ClusterConfig,
+        environment: Environment,
         membership: MembershipService,
-        log_folder: Path | None,
-        log_link: Path | None,
-        peers: Sequence[str],
-        host_member: ClusterConfig | None,
+        rpc: RpcEndpoint,
+        storage: Storage | None,
+        metrics: Metrics,
+        scope: Scope,
     ) -> None:
-        self._peers = peers
-        self._host_name = (host_member and host_member.name) or ""
-        self._has_vote = bool(host_member and host_member.consistent.votes)
-        self._log_link = log_link
-        self._unchecked_folder = log_folder
-        self.host = host
-        self._giving_up = giving_up
-        self._callers = callers
-        self._membership = membership
-        self._shared = {name: one for name, one in callers.items() if isinstance(one, SharedGroup)}
-        if self._shared:
-            membership.subscribe(self._look_for_other_hosts)
+        clock, rng, polls, logs = environment.clock, environment.seed("raft"), LongPolls(), None
+        if storage is not None:
+            from cache.cluster.raft.stored import StoredLogs  # noqa: PLC0415  a node in memory needs none of it
+
+            logs = StoredLogs(storage)
+        self.host = RaftHost(
+            config=config.consistent,
+            membership=membership,
+            rpc=rpc,
+            clock=clock,
+            rng=rng,
+            metrics=metrics,
+            scope=scope,
+            make_machine=ConsistentMachine,
+            logs=logs,
+        )
+        routes: dict[str, DirectRoute] = {
+            name: DirectRoute(name, self.host, rpc) for name in self.host.groups
+        }
+        self._callers = {
+            name: GroupCaller(
+                name,
+                route=route,
+                polls=polls,
+                guard=rpc.guard,
+                config=config,
+                clock=clock,
+                rng=rng,
+                scope=scope,
+            )
+            for name, route in routes.items()
+        }
+        self._giving_up = GivingUp(self.host, rpc, _host_count(config))
+        self._relay = GroupRelay(self.host, routes, polls, self._giving_up, rpc, rng)
+        self.consistent = Consistent(self.group, clock, scope, info=self.info, give_up=self.give_up)
 
     async def open(self) -> None:
         """Load the stored logs and start handling requests.
@@ -63,11 +89,11 @@ class ConsensusService:
         await self.host.load()
         self.host.listen()
         self._giving_up.listen()
+        self._relay.listen()
 
     def start(self) -> None:
         """Start maintaining the groups. Call it after this member has joined."""
-        if not self._shared:
-            self.host.start()
+        self.host.start()
 
     def stop(self) -> None:
         """Stop all replicas and fail the calls in progress."""
@@ -77,29 +103,7 @@ class ConsensusService:
 
     def group(self, name: str) -> Group:
         """Return the group that holds the object `name`."""
-        if self._unchecked_folder is not None:
-            if self._log_link is not None:
-                if self._peers:
-                    reject_other_host_folder(self._unchecked_folder, self._log_link)
-                reject_other_folder(self._unchecked_folder, self._log_link)
-            reject_earlier_log(
-                self._unchecked_folder, self._peers, self._host_name, has_vote=self._has_vote
-            )
-            self._unchecked_folder = None
         return self._callers[group_of(name, list(self.host.groups))]
-
-    def _look_for_other_hosts(self) -> None:
-        """Reject calls while another host has members, because those cannot see the log or its locks."""
-        members, own = self._membership.members(), self._membership.local().host
-        others = (one.name for one in members if one.holds_data and one.host != own)
-        remote = next(others, None)
-        for group in self._shared.values():
-            group.reject_calls(
-                remote
-                and (
-                    f"{remote} on another host cannot share its log; give all processes the same `peers`"
-                )
-            )
 
     # -- leaving ---------------------------------------------------------------------------------
 
@@ -116,24 +120,25 @@ class ConsensusService:
 
     async def give_up(self, group: str, uuid: str, assume_dead: bool) -> None:
         """Give up a group that lost a majority of its logs; see `Consistent.give_up`."""
-        if group in self._shared:
-            await self._shared[group].give_up(uuid)
-        else:
-            await self._giving_up.give_up(group, uuid, assume_dead=assume_dead)
+        await self._giving_up.give_up(group, uuid, assume_dead=assume_dead)
 
     def info(self) -> dict[str, GroupInfo]:
         """Return this node's view of each group, by name."""
-        if self._shared:
-            return {name: group.info() for name, group in self._shared.items()}
         return info(self.host)
 
     def digests(self) -> dict[str, list[int]]:
         """Return `[index, digest]` of the applied state of each replica here, by group."""
-        if self._shared:
-            return {name: list(group.digest()) for name, group in self._shared.items()}
         return digests(self.host)
 
     def members(self) -> dict[str, list[Any]]:
         """Return `[replica, voters, outgoing]` of each local replica, by group."""
         # Any: a name, and two lists of names
         return members(self.host)
+
+
+def _host_count(config: ClusterConfig) -> int | None:
+    """Return the number of hosts that may vote, if this is the member of a host and `peers` lists each."""
+    lists_hosts = (
+        (config.name or "").startswith(HOST) and config.peers and majority_of(config.peers)
+    )
+    return len(set(config.peers)) if lists_hosts else None

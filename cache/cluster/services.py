@@ -16,9 +16,6 @@ from cache.cluster.client.gateway import Gateway
 from cache.cluster.cluster_events import ClusterEventSource
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
-from cache.cluster.consistent.caller import GroupCaller
-from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.environment import Environment
 from cache.cluster.ids import VISITOR_TAG, Address, MemberId
@@ -29,14 +26,12 @@ from cache.cluster.membership.joining import JoinRules
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.placement.coordinator import Coordinator
 from cache.cluster.placement.service import Placement
-from cache.cluster.raft.giving_up import GivingUp
-from cache.cluster.raft.host import RaftHost
 from cache.cluster.replication.service import Replication
 from cache.cluster.replication.shelf import Shelf
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.work_link import ShardCalls, WorkLink
+from cache.cluster.work_link import WorkLink
 from cache.errors import CacheError
 from cache.features.processors import Processors
 from cache.features.stores.operations import PENDING, Adopt
@@ -85,10 +80,16 @@ class Services:
             config, shelf, placement, self.server, rpc, context.guard, clock, seed("calls")
         )
         self.maps = Maps(self.backend, config, context.processors)
-        self.consensus = consensus = _consensus(context, membership)
-        self.consistent = Consistent(
-            consensus.group, clock, context.scope, info=consensus.info, give_up=consensus.give_up
+        self.consensus = consensus = ConsensusService(
+            config=config,
+            environment=context.environment,
+            membership=membership,
+            rpc=rpc,
+            storage=context.storage,
+            metrics=context.metrics,
+            scope=context.scope,
         )
+        self.consistent = consensus.consistent
         self.events = ClusterEventSource(membership, placement, self.replication.healer)
         self.inspection = Inspection(
             config=config,
@@ -100,7 +101,7 @@ class Services:
             clock=clock,
             metrics=context.metrics,
         )
-        self.work_link = WorkLink(context.environment, ShardCalls(rpc), membership, self.consistent)
+        self.work_link = WorkLink(config, context.environment, rpc, membership, self.consistent)
         self.gate = self._gate() if config.admit == "ask" else None
         Gateway(
             rpc=rpc,
@@ -198,45 +199,4 @@ def _membership(context: NodeContext) -> MembershipService:
         rpc=context.rpc,
         metrics=context.metrics,
         scope=context.scope,
-    )
-
-
-def _consensus(context: NodeContext, membership: MembershipService) -> ConsensusService:
-    config, rpc, scope, clock = (
-        context.config,
-        context.rpc,
-        context.scope,
-        context.environment.clock,
-    )
-    rng, logs = context.environment.seed("raft"), None
-    if context.storage is not None:
-        from cache.cluster.raft.stored import StoredLogs  # noqa: PLC0415  a node in memory needs none of it
-
-        logs = StoredLogs(context.storage)
-    host = RaftHost(
-        config=config.consistent,
-        membership=membership,
-        rpc=rpc,
-        clock=clock,
-        agreed=clock,
-        rng=rng,
-        metrics=context.metrics,
-        scope=scope,
-        make_machine=ConsistentMachine,
-        logs=logs,
-    )
-    return ConsensusService(
-        host=host,
-        giving_up=GivingUp(host, rpc, None),
-        callers={
-            name: GroupCaller(
-                name, host=host, rpc=rpc, config=config, clock=clock, rng=rng, scope=scope
-            )
-            for name in host.groups
-        },
-        log_folder=None,
-        log_link=None,
-        peers=config.peers,
-        host_member=None,
-        membership=membership,
     )

@@ -360,7 +360,7 @@ class App:
             )
             await member.start()
             if isinstance(self._location, OnCluster) and self._location.link is not None:
-                self._location.link.board = self._board(self.report)
+                self._location.link.own_board = self._board(self.report)
             if worker and not loop_thread().is_current:
                 async_members().add_app(self)
         except BaseException:

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 from cache.cluster.ids import Address
 from cache.cluster.waiters import wait_for_event
+from cache.cluster.work_link import split_address
 from cache.durable.owner.gates import Gate, Slot
 
 
@@ -25,7 +26,8 @@ class Holds:
     async def enter(self, address: Address | None, wait: float) -> AsyncIterator[bool]:
         """Wait up to `wait` seconds for a slot; yield whether the request may wait at `address`."""
         granted = asyncio.Event()
-        slot = Slot([self._gates.setdefault(address, Gate(self._limit))], granted.set)
+        port = address and split_address(address)[0]  # The workers of a host share a connection.
+        slot = Slot([self._gates.setdefault(port, Gate(self._limit))], granted.set)
         slot.request()
         try:
             if not granted.is_set():

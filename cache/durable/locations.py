@@ -21,12 +21,14 @@ from cache.cluster.environment import Environment
 from cache.cluster.ids import VISITOR_TAG, format_address
 from cache.cluster.node import Node
 from cache.cluster.opened import ClusterCache, settings_beside
+from cache.cluster.relay.link import MemberLink
 from cache.cluster.system import system_environment
 from cache.cluster.work_link import WorkLink
 from cache.durable.config import AppConfig
 from cache.durable.host.store import HostStore
-from cache.durable.network import Network, OwnNetwork
+from cache.durable.network import Network, NodeNetwork, OwnNetwork
 from cache.durable.raft import RaftStore
+from cache.durable.relayed import RelayedWork
 from cache.durable.store import MemoryStore, Store
 from cache.errors import ConfigError, require
 from cache.opening import open_cache
@@ -108,8 +110,8 @@ class OnCluster:
     source: Node | ClusterCache[Any] | ClusterConfig  # Any: the cache only lends its node.
     """The application's node, the cache that has it, or the settings of a node that only the app uses."""
     name: str
-    link: WorkLink | None = None
-    """The link of the node that a worker opened last, if it has an HTTP port."""
+    link: WorkLink | RelayedWork | None = None
+    """The link that a worker opened last."""
     own_cache: ClusterCache[Any] | None = None
     """The cache that `open` created last. It may still drain after a cancelled `open`."""
 
@@ -129,12 +131,22 @@ class OnCluster:
         if isinstance(source, ClusterCache):
             await source.open()
             source = source.node
-        link = source.work_link
-        if is_worker and source.config.http_bind is not None:
+        member, link, network = _attach(source.work_link, self.name, is_worker=is_worker)
+        if is_worker:
             self.link = link
-        member = f"{source.id}/{link.next_number()}"
-        store = RaftStore(source, self.name, member, config, close)
-        return Opened(member, store, link.environment, Network(self.name, link.calls))
+        store = RaftStore(link, self.name, member, config, close)
+        return Opened(member, store, link.environment, network)
+
+
+def _attach(
+    link: WorkLink | MemberLink, name: str, *, is_worker: bool
+) -> tuple[str, WorkLink | RelayedWork, Network]:
+    """Return the name, the link and the network of a new member of the application `name`."""
+    if isinstance(link, WorkLink):
+        return link.new_name(), link, NodeNetwork(name, link.calls)
+    member = _member_name(link.environment, link.environment.pid() or 0)
+    relayed = RelayedWork(link, name, member, has_board=is_worker)
+    return member, relayed, relayed
 
 
 def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:

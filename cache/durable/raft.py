@@ -1,7 +1,7 @@
 """`RaftStore`: ownership and records in a Raft group of the cluster.
 
 All shards of an application are in one group, so one write is one entry. A member is gone when the session
-of its node ends, or as soon as another member finds that node dead.
+of its process ends, or as soon as that process or its node is found dead.
 """
 
 from __future__ import annotations
@@ -10,11 +10,10 @@ import itertools
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from cache.cluster.cluster_events import ClusterEvents
 from cache.cluster.consistent.access import error_of
 from cache.cluster.consistent.state.commands import (
     ClaimShards,
@@ -29,8 +28,6 @@ from cache.cluster.consistent.state.commands import (
     ShardPage,
     WriteShards,
 )
-from cache.cluster.ids import MemberId
-from cache.cluster.node import Node
 from cache.durable.claiming import ClaimingStore, View
 from cache.durable.config import AppConfig
 from cache.durable.grants import Claim, Grant
@@ -38,6 +35,10 @@ from cache.durable.placement import Offer
 from cache.durable.store import Contents, ShardWrite
 from cache.errors import CacheError, OverloadedError
 from cache.retries import BACKGROUND
+
+if TYPE_CHECKING:
+    from cache.cluster.work_link import WorkLink
+    from cache.durable.relayed import RelayedWork
 
 POLL_INTERVAL: Final = 1.0
 """Seconds between two looks, which renew the lease. A long poll reports changes at once."""
@@ -60,28 +61,27 @@ _OFFERS: Final = msgspec.msgpack.Decoder(Offer)
 
 
 class RaftStore(ClaimingStore):
-    """A `Store` for the application `name` on a running node.
+    """A `Store` for the application `name` on a running node, or on one of its workers.
 
     Args:
-        member: the node's id, a slash, and a suffix that no other member of the node has.
+        member: a result of `WorkLink.new_name` on a node, and a name without a slash on a worker.
         on_closed: awaited at the end of `close`.
     """
 
     def __init__(
         self,
-        node: Node,
+        link: WorkLink | RelayedWork,
         name: str,
         member: str,
         config: AppConfig,
         on_closed: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        self._link = node.work_link
-        election = node.config.consistent.raft.election_timeout_max
+        self._link = link
+        election = link.config.consistent.raft.election_timeout_max
         lease = max(config.session_ttl, LEASE_ELECTIONS * election)
         interval = min(POLL_INTERVAL, lease / 5)
         super().__init__(member, clock=self._link.environment.clock, interval=interval, lease=lease)
-        self._node = node
-        self._access = self._link.access(name)
+        self._access = link.consistent._access("app", name)
         self._name = self._access.name
         self._on_closed = on_closed
         self._bytes_max = config.raft_bytes_max
@@ -93,7 +93,7 @@ class RaftStore(ClaimingStore):
     async def _first_look(self) -> None:
         """Leave the first look to `_poll`, because the group exists only once most hosts have started."""
         self._scope.spawn(self._watch_group(), name="watch_group")
-        self._scope.spawn(self._watch_members(self._node.events()), name="watch_members")
+        self._link.listeners.append(self.hurry)
         self.hurry()
 
     async def _watch_group(self) -> None:
@@ -105,20 +105,11 @@ class RaftStore(ClaimingStore):
                 version = owners.version
                 self.hurry()
 
-    async def _watch_members(self, events: ClusterEvents) -> None:
-        async with events:
-            async for _ in events:
-                self.hurry()
-
     async def _observe(self, offer: Offer) -> View:
         owners = await self._access.query(ReadOwners(self._name), ShardOwners)
         session = await self._access.context.group.session(self)
         commands: list[JoinOwners | EvictOwner] = [*await self._evictions(owners)]
         if owners.members.get(self._member) != (session, encoded := msgspec.msgpack.encode(offer)):
-            if self._member not in self.members():
-                # A wrong time would start runs early, or set their timers and schedules days ahead.
-                is_first = len(commands) == len(owners.members)
-                pass
             commands.append(JoinOwners(self._name, self._member, encoded))
         for command in commands:
             await self._access.apply(command, CommandResult)
@@ -129,10 +120,10 @@ class RaftStore(ClaimingStore):
         return View(grants, _offers(owners))
 
     async def _evictions(self, owners: ShardOwners) -> list[EvictOwner]:
-        offers = _offers(owners)
-        nodes = {name: MemberId(name.rpartition("/")[0]) for name in offers}
-        dead = await self._link.find_dead({nodes[name]: offers[name].address for name in offers})
-        return [EvictOwner(self._name, name) for name in offers if nodes[name] in dead]
+        others = {
+            name: one.address for name, one in _offers(owners).items() if name != self._member
+        }
+        return [EvictOwner(self._name, name) for name in await self._link.find_dead(others)]
 
     async def has_members(self) -> bool:
         """See `Keeper.has_members`."""
@@ -147,6 +138,7 @@ class RaftStore(ClaimingStore):
         try:
             if self._has_joined:
                 self._has_joined = False
+                self._link.listeners.remove(self.hurry)
                 context.settle(leave)
                 with suppress(CacheError):
                     deadline = self._clock.monotonic() + EVICTION_TIMEOUT

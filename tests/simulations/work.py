@@ -1,7 +1,8 @@
 """Durable work under random faults: `python -m tests.simulations.work --seeds 100`.
 
-Simulated workers share a real journal, or with `--cluster` a Raft group. They are killed, paused, replaced
-and all restarted at once. The journal's disk fills up. The cluster is split, its clocks jump, and its disks
+Simulated workers share a real journal, or with `--cluster` a Raft group, which with `--hosts` they reach
+through their hosts' members. They are killed, paused, replaced and all restarted at once, and so are those
+members. The journal's disk fills up. The cluster is split, its clocks jump, and its disks
 lose what was not flushed. The judge is a ledger outside the workers, into which every body writes.
 """
 
@@ -45,7 +46,7 @@ from cache.errors import (
 )
 from cache.retries import BACKGROUND
 from cache.testing.sim.world import ProcessKilledError
-from tests.unit.durable.worlds import Cluster, Host, Worker, simulate_cluster, simulate_host
+from tests.unit.durable.worlds import Cluster, Host, Hosts, Worker, simulate_cluster, simulate_host
 
 FREQUENT_SNAPSHOTS = RaftConfig(snapshot_interval=50, snapshot_trailing=5, snapshot_chunk_bytes=500)
 CONFIG = AppConfig(
@@ -238,6 +239,43 @@ class ClusterCampaign(Campaign):
         network.heal()
 
 
+class HostsCampaign(ClusterCampaign):
+    host: Hosts[Shop]
+
+    async def run(self) -> None:
+        self.up = await self.host.start_all()
+        self.ends_at = self.host.world.now + FAULT_SECONDS
+        await super().run()
+
+    async def start(self) -> None:
+        if len(self.host.running) < 2 * len(self.host.hosts):
+            worker = self.host.create()
+            try:
+                await worker.start()
+                self.up.append(worker)
+            except (UnavailableError, IndeterminateError):  # Its member is down or paused.
+                worker.kill()
+
+    async def disturb(self, rng: Random) -> None:
+        members, kind = self.host.members, rng.choice(("network", "kill", "kill", "pause"))
+        host = rng.choice(self.host.hosts)
+        if kind == "network" or host not in members.members:
+            await super().disturb(rng)
+        elif kind == "pause":
+            (process := members.members[host][0]).pause()
+            await asyncio.sleep(rng.uniform(0.5, 5))
+            process.resume()
+        else:
+            members.kill_member(host)
+            await asyncio.sleep(rng.choice((0.0, 0.5, 3.0)))
+            try:
+                await members.start_member(host)
+            except UnavailableError:
+                members.kill_member(host)
+            except ProcessKilledError:
+                pass
+
+
 async def check(shop: Shop, ledger: Ledger) -> None:
     orders = {one.id for one in (await shop.app.report()).runs(task="order")}
     assert ledger.submitted, "nothing was acknowledged"
@@ -269,15 +307,16 @@ async def check(shop: Shop, ledger: Ledger) -> None:
     assert {1} == {len(one) for one in ledger.singletons.values()}, "two singletons had one token"
 
 
-def run_seed(seed: int, *, on_cluster: bool = False) -> None:
+def run_seed(seed: int, *, on_cluster: bool = False, on_hosts: bool = False) -> None:
     ledger = Ledger()
     load = partial(Shop, ledger)
     try:
-        if on_cluster:
+        if on_cluster or on_hosts:
             simulate_cluster(
                 load,
-                lambda one: ClusterCampaign(one, ledger).run(),
-                size=4,
+                lambda one: (HostsCampaign if on_hosts else ClusterCampaign)(one, ledger).run(),
+                kind=Hosts if on_hosts else Cluster,
+                size=3 if on_hosts else 4,
                 seed=seed,
                 consistent=ConsistentConfig.local(
                     raft=FREQUENT_SNAPSHOTS if seed % 2 else RaftConfig.local()
@@ -289,7 +328,7 @@ def run_seed(seed: int, *, on_cluster: bool = False) -> None:
                     Path(folder), load, lambda one: Campaign(one, ledger).run(), seed=seed
                 )
     except BaseException as error:
-        options = f"--seeds 1 --first {seed}{' --cluster' * on_cluster}"
+        options = f"--seeds 1 --first {seed}{' --cluster' * on_cluster}{' --hosts' * on_hosts}"
         error.add_note(f"replay with: python -m tests.simulations.work {options}")
         raise
 
@@ -299,10 +338,11 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=100)
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--cluster", action="store_true", help="store the work with Raft")
+    parser.add_argument("--hosts", action="store_true", help="reach Raft through members")
     arguments = parser.parse_args()
     logging.disable()
     for seed in range(arguments.first, arguments.first + arguments.seeds):
-        run_seed(seed, on_cluster=arguments.cluster)
+        run_seed(seed, on_cluster=arguments.cluster, on_hosts=arguments.hosts)
     print(f"durable work: {arguments.seeds} passed, 0 failed")
 
 

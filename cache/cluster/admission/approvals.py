@@ -48,7 +48,7 @@ class Approvals:
     """Records, expires and decides requests to join.
 
     Args:
-        clock: the agreed time, because requests outlive the process that recorded them.
+        clock: its wall time dates the requests, because they outlive the process that recorded them.
         timeout: seconds until a request expires.
     """
 

@@ -1,4 +1,4 @@
-"""The caller side of a Raft group: finds the leader, keeps a session and retries calls.
+"""The caller side of a Raft group: keeps a session, and retries calls over a `Route`.
 
 A call without a response is sent again to the current leader until its deadline. A command keeps its sequence
 number, so it takes effect once. A call fails as indeterminate only if it may have been applied.
@@ -17,23 +17,14 @@ from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.group import EVERY_SESSION
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
+from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.calls import Outcome
+from cache.cluster.raft.directory import request_timeout
 from cache.cluster.raft.founding import NO_GROUP
-from cache.cluster.raft.host import RaftHost
-from cache.cluster.raft.hosted_group import HostedGroup
-from cache.cluster.raft.messages import (
-    CallGroup,
-    FindGroup,
-    GroupReply,
-    GroupView,
-    Kind,
-    QueryGroup,
-    ReplicaId,
-)
-from cache.cluster.raft.reports import explain_outage
+from cache.cluster.raft.messages import CallGroup, GroupReply, Kind, QueryGroup
+from cache.cluster.raft.route import LongPolls, Route
 from cache.cluster.raft.sessions import RESPONSES_MAX
 from cache.cluster.scope import Scope
-from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -42,7 +33,6 @@ from cache.errors import (
     OperationTimeoutError,
     OverloadedError,
     RejectedError,
-    RemoteProtocolError,
     require,
 )
 from cache.logs import GuardedLogger
@@ -55,9 +45,6 @@ COMMANDS_MAX: Final = RESPONSES_MAX // 2
 
 A command shares a window with fewer than twice as many others, so its session can store all their responses.
 """
-
-QUERIED_MAX: Final = 8
-"""Number of members that one search for the leader queries."""
 
 BACKOFF: Final = Backoff(first=0.02, longest=0.5)
 
@@ -81,8 +68,9 @@ class GroupCaller(SessionKeeper):
         self,
         name: str,
         *,
-        host: RaftHost,
-        rpc: RpcEndpoint,
+        route: Route,
+        polls: LongPolls,
+        guard: LoopGuard | None,
         config: ClusterConfig,
         clock: Clock,
         rng: Random,
@@ -95,15 +83,14 @@ class GroupCaller(SessionKeeper):
             clock=clock,
             scope=scope,
         )
-        self._group: HostedGroup = host.group(name)
-        self._group.on_given_up = self._lose_current
-        self._host = host
-        self._rpc = rpc
+        route.on_given_up(self._lose_current)
+        self._route = route
+        self._polls = polls
+        self._guard = guard
         self._config = config
         self._rng = rng
-        self._attempt_timeout = host.directory.timeout
+        self._attempt_timeout = request_timeout(config.consistent)
         self._hold_max = max(HOLD_MIN, self._attempt_timeout)
-        self._queried_count = 0
         self._closed = False
         self._last_group = NO_GROUP
         """The uuid of the group that opened the latest session."""
@@ -145,7 +132,7 @@ class GroupCaller(SessionKeeper):
         held_max = self._config.limits.in_flight_max // (4 if is_watch else 2)
         while True:
             hold = min(max(0.0, ends_at - self._clock.monotonic()), self._hold_max)
-            if hold and self._host.held_count >= held_max:
+            if hold and self._polls.count >= held_max:
                 # Poll instead, so that keep-alives and other calls still reach the leader's member.
                 await asyncio.sleep(min(hold, self._hold_max * self._rng.random()))
                 if is_watch and self._clock.monotonic() >= ends_at:
@@ -155,7 +142,7 @@ class GroupCaller(SessionKeeper):
             def make_request(uuid: bytes, remaining: float, hold: float = hold) -> QueryGroup:
                 return QueryGroup(self.name, uuid, data, hold, lease, remaining)
 
-            with self._host.holding(hold):
+            with self._polls.holding(hold):
                 response = await self._call(make_request, call, hold=hold)
             if response.outcome == Outcome.DONE:
                 return response.data
@@ -187,8 +174,8 @@ class GroupCaller(SessionKeeper):
         self._lose_current()
 
     def _begin(self, deadline: float | None) -> GroupCall:
-        if self._rpc.guard is not None:
-            self._rpc.guard.check()
+        if self._guard is not None:
+            self._guard.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
         frame = self._config.limits.frame_bytes_max
@@ -212,7 +199,7 @@ class GroupCaller(SessionKeeper):
         response = await self._call(
             make_request, call, None if kind is Kind.CLOSE_SESSION else session
         )
-        if response.outcome == Outcome.DONE and call.group != self._group.witness.known:
+        if response.outcome == Outcome.DONE and call.group != self._route.uuid:
             raise IndeterminateError(f"group {self.name}: it was given up, with all its data")
         return response
 
@@ -240,41 +227,32 @@ class GroupCaller(SessionKeeper):
             RejectedError: the request was not applied.
             IndeterminateError: the request may be applied, now or later.
         """
-        group = self._group
+        route = self._route
         while True:
             if self._clock.monotonic() >= call.deadline:
                 raise self._timeout_error(call)
             if session is not None and self._check_session() is not session:
                 return GroupReply(Outcome.SESSION_UNKNOWN)
-            group.note_local_leader()
-            if group.leader is None or group.witness.known == NO_GROUP:
-                await self._find(self._next_timeout(call))
-            leader, uuid, timeout = group.leader, group.witness.known, self._next_timeout(call)
-            if leader is not None and uuid != NO_GROUP and timeout > 0:
-                request, call.group = make_request(uuid, timeout), uuid
+            is_found = await route.find(self._next_timeout(call))
+            if is_found and (timeout := self._next_timeout(call)) > 0:
+                request, call.group = make_request(route.uuid, timeout), route.uuid
                 try:
-                    reply = await self._send(leader, request, timeout + hold)
+                    # A hint may be stale, so every other attempt searches for the leader instead.
+                    reply = await route.send(
+                        request, timeout + hold, follows_hint=call.count % 2 == 0
+                    )
                 except (IndeterminateError, ClosedError) as error:
                     call.maybe_applied = call.maybe_applied or isinstance(request, CallGroup)
-                    logger.debug("group.unanswered group=%s leader=%s %s", self.name, leader, error)
-                    group.discard_leader(leader)
+                    logger.debug("group.unanswered group=%s %s", self.name, error)
                 except OverloadedError:
                     if not call.maybe_applied:
                         raise
                 except RejectedError as error:
-                    logger.debug(
-                        "group.unreachable group=%s leader=%s %s", self.name, leader, error
-                    )
-                    group.discard_leader(leader)
+                    logger.debug("group.unreachable group=%s %s", self.name, error)
                 else:
-                    if reply.outcome in (Outcome.NOT_LEADER, Outcome.NO_GROUP):
-                        group.discard_leader(leader)
-                        # The hint may be stale, so every other attempt searches for the leader instead.
-                        if reply.leader and reply.leader != leader and call.count % 2 == 0:
-                            group.redirect(ReplicaId(reply.leader))
-                    elif reply.outcome == Outcome.UNKNOWN:
+                    if reply.outcome == Outcome.UNKNOWN:
                         call.maybe_applied = True
-                    else:
+                    elif reply.outcome not in (Outcome.NOT_LEADER, Outcome.NO_GROUP):
                         return reply
             if self._closed:
                 raise self._closed_error(call)
@@ -284,63 +262,12 @@ class GroupCaller(SessionKeeper):
         """Return the timeout of the next request, in seconds."""
         return min(call.deadline - self._clock.monotonic(), self._attempt_timeout)
 
-    async def _send(
-        self, leader: ReplicaId, request: CallGroup | QueryGroup, timeout: float
-    ) -> GroupReply:
-        group = self._group
-        if leader == group.me:
-            if isinstance(request, CallGroup):
-                return await group.call(request)
-            return await group.query(request)
-        address = self._host.directory.address_of(leader)
-        if address is None:
-            raise NoQuorumError(f"the leader {leader} is not a live member")
-        sent = self._rpc.call(address, request, timeout=timeout)
-        with group.awaiting(leader, sent):
-            reply = await sent
-        if not isinstance(reply, GroupReply):
-            raise RemoteProtocolError(f"expected a GroupReply, received {type(reply).__name__}")
-        return reply
-
-    async def _find(self, timeout: float) -> None:
-        """Query some members for the leader; return when one names it or all have finished."""
-        group = self._group
-        status = group.status()
-        if status is not None and status.leader is not None:
-            group.note_leader(status.leader, status.term)
-            return
-        group.want()
-        me = self._host.directory.me
-        members = [one for one in self._host.directory.eligible_voters() if one.id != me]
-        start = self._queried_count % max(1, len(members))
-        self._queried_count += QUERIED_MAX
-        queried = [*members[start:], *members[:start]][:QUERIED_MAX]
-        if members and group.witness.known == NO_GROUP:
-            founder = min(members, key=lambda one: one.id)
-            queried = [founder, *(one for one in queried if one is not founder)]
-        request = FindGroup(self.name, is_wanted=True)
-        waiting = [self._rpc.call(one.address, request, timeout=timeout) for one in queried]
-        try:
-            while waiting and group.leader is None:
-                with group.awaiting(None, *waiting):
-                    await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-                for future in [one for one in waiting if one.done()]:
-                    waiting.remove(future)
-                    view = None if future.exception() is not None else future.result()
-                    if isinstance(view, GroupView):
-                        group.learn(view)
-        finally:
-            # Retrieve every error, even after a cancellation, because asyncio would log it otherwise.
-            for future in waiting:
-                if not future.cancel():
-                    future.exception()
-
     async def _pause(self, call: GroupCall) -> None:
         """Back off before the next attempt; return early when a leader of a later term becomes known."""
         call.count += 1
         pause = BACKOFF.pause(call.count) * self._rng.uniform(0.5, 1.0)
         left = max(0.0, call.deadline - self._clock.monotonic())
-        await self._group.await_leader(min(left, pause))
+        await self._route.await_leader(min(left, pause))
 
     async def _acquire(self, acquiring: Awaitable[bool], call: GroupCall) -> None:
         try:
@@ -352,7 +279,7 @@ class GroupCaller(SessionKeeper):
     # -- errors ----------------------------------------------------------------------------------
 
     def _timeout_error(self, call: GroupCall) -> CacheError:
-        text = f"group {self.name} did not respond in time: {explain_outage(self._host, self.name)}"
+        text = f"group {self.name} did not respond in time: {self._route.explain_outage()}"
         return OperationTimeoutError(text) if call.maybe_applied else NoQuorumError(text)
 
     def _closed_error(self, call: GroupCall) -> CacheError:

@@ -90,7 +90,6 @@ class SharedGroup(SessionKeeper):
         self._guard = guard
         self._timeout = timeout
         self._closed = False
-        self._rejection: str | None = None
         """The reason why calls are currently rejected, or None."""
         self._held = TopicWaiters(on_wait=self._start_following)
         self._replica = SharedReplica(
@@ -188,10 +187,6 @@ class SharedGroup(SessionKeeper):
         self._replica.close()
         self._held.wake_all()
 
-    def reject_calls(self, reason: str | None) -> None:
-        """Reject all calls with `reason` from now on; None accepts them again."""
-        self._rejection = reason
-
     def _forked(self) -> None:
         """Close the inherited files in a forked child, so that only the parent holds their locks."""
         self._closed = True
@@ -207,8 +202,6 @@ class SharedGroup(SessionKeeper):
             self._guard.check()
         if self._closed:
             raise ClosedError(f"group {self.name}: this node is closed")
-        if self._rejection is not None:
-            raise UnavailableError(f"group {self.name}: {self._rejection}")
         if not self._is_cared_for:
             self._is_cared_for = True
             self._scope.spawn(self._care(), name=f"log.{self.name}")

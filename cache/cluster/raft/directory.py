@@ -32,7 +32,7 @@ class MemberDirectory:
     def __init__(
         self, config: ConsistentConfig, membership: MembershipService, rpc: RpcEndpoint
     ) -> None:
-        self.timeout = max(REQUEST_TIMEOUT_MIN, 2 * config.raft.election_timeout_max)
+        self.timeout = request_timeout(config)
         """Timeout of one request, in seconds."""
         self.me = membership.local().id
         self._membership = membership
@@ -116,6 +116,11 @@ class MemberDirectory:
         )
         pairs = zip(others, responses, strict=True)
         return {member: response for member, response in pairs if isinstance(response, kind)}
+
+
+def request_timeout(config: ConsistentConfig) -> float:
+    """Return the timeout of one request to a member, in seconds."""
+    return max(REQUEST_TIMEOUT_MIN, 2 * config.raft.election_timeout_max)
 
 
 def replica_id(member_name: str, log_id: str) -> ReplicaId:

@@ -208,10 +208,7 @@ def decide(
 
 
 def time_of_most(walls: Mapping[MemberId, float]) -> float | Wait:
-    """Return the wall time on which most members agree, from which a new group's fencing tokens start.
-
-    The cluster's agreed time is not enough, because it is the oldest member's while no majority outvotes it.
-    """
+    """Return the wall time on which most members agree, from which a new group's fencing tokens start."""
     ordered = sorted(walls, key=walls.__getitem__)
     median = walls[ordered[len(ordered) // 2]]  # If a majority agrees, it includes the median.
     if 2 * sum(abs(wall - median) <= CLOCK_TOLERANCE for wall in walls.values()) > len(walls):

@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -91,7 +90,6 @@ class RaftHost:
         membership: MembershipService,
         rpc: RpcEndpoint,
         clock: Clock,
-        agreed: Clock,
         rng: Random,
         metrics: Metrics,
         scope: Scope,
@@ -111,7 +109,7 @@ class RaftHost:
         """The storage of the logs; None keeps them in memory."""
         self.has_disk = logs is not None
         foundings = metrics.counter("raft.foundings")
-        self.founder = Founder(config, self.directory, agreed, rng, self._accept, foundings)
+        self.founder = Founder(config, self.directory, clock, rng, self._accept, foundings)
         context = HostContext(
             member_name=self.directory.my_name,
             has_disk=self.has_disk,
@@ -135,8 +133,6 @@ class RaftHost:
         """Other live members with this member's name."""
         self._other_stores: deque[str] = deque(maxlen=NAMESAKES_MAX)
         """Stores of the namesakes that responded, and so are not earlier instances of this member."""
-        self.held_count = 0
-        """Number of this node's long polls in progress at leaders."""
         self._gone_envelopes = metrics.counter("raft.gone_told")
         self._unreachable = metrics.counter("raft.unreachable")
         metrics.gauge(
@@ -236,26 +232,6 @@ class RaftHost:
         """Whether this member may take new replicas: it may vote and is not leaving."""
         local = self._membership.local()
         return local.votes and not local.leaving and not self._closed
-
-    @contextmanager
-    def holding(self, seconds: float) -> Iterator[None]:
-        """Count a long poll of `seconds`. The leader continues it even if the caller is cancelled."""
-
-        def release() -> None:
-            self.held_count -= seconds > 0
-
-        self.held_count += seconds > 0
-        is_abandoned = False
-        try:
-            yield
-        except asyncio.CancelledError:
-            is_abandoned = seconds > 0
-            raise
-        finally:
-            if is_abandoned:
-                asyncio.get_running_loop().call_later(seconds, release)
-            else:
-                release()
 
     def _on_find(self, message: FindGroup, peer: Peer) -> GroupView:
         group = self.group(message.group)

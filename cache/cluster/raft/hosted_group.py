@@ -170,6 +170,7 @@ class HostedGroup:
         self.gone.clear()
         self.foreign.clear()
         self.on_given_up()
+        self._awaiting_leader.wake_all()
 
     def close(self) -> None:
         """Stop the local replica and wake all long polls."""
@@ -321,7 +322,7 @@ class HostedGroup:
             self.note_leader(status.leader, status.term)
 
     async def await_leader(self, timeout: float) -> None:
-        """Wait until the leader of a later term becomes known, at most `timeout` seconds."""
+        """Wait until the leader of a later term becomes known or the group is given up, at most `timeout`."""
         await self._awaiting_leader.wait(b"", timeout)
 
     def learn(self, view: GroupView) -> bool:

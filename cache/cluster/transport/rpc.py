@@ -100,6 +100,8 @@ class RpcEndpoint:
         """Called with the address when an open link to it broke: a hint, not a proof."""
         self.on_unresponsive: Callable[[Address], None] = lambda address: None
         """Called repeatedly with an address whose response to a ping or a handshake is overdue."""
+        self.on_client_gone: list[Callable[[Peer], None]] = []
+        """Called when the connection of a client has ended."""
         self.serve_traced: (
             Callable[[str, Handler, Request, Peer], Reply | Awaitable[Reply]] | None
         ) = None
@@ -430,6 +432,9 @@ class RpcEndpoint:
         )
 
     def _remove_inbound(self, connection: InboundConnection) -> None:
+        if connection in self._clients and not self._closed:
+            for listener in self.on_client_gone:
+                listener(connection.peer)
         for held in (self._inbound, self._handshaking, self._clients, self._relayed):
             held.pop(connection, None)
 

@@ -52,6 +52,18 @@ from cache.cluster.raft.messages import (
     ReplicaGone,
     ReserveMember,
 )
+from cache.cluster.relay.messages import (
+    CallWorker,
+    FindDead,
+    FinishCall,
+    FoundDead,
+    GiveUpGroup,
+    GroupLocated,
+    LocateGroup,
+    RelayToLeader,
+    TakeCalls,
+    TakenCalls,
+)
 from cache.cluster.replication.messages import Reconcile, Replicate, Replicated, Written
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection, Traced
 from cache.cluster.wire.messages import Done, Failure
@@ -69,6 +81,7 @@ Request = (
     | (Read | Run | Watch | FetchRoutes)
     | (FindGroup | KnowGroup | DiscardGroup | ReserveMember | EnlistReplica | OfferGroup)
     | (CallGroup | QueryGroup | Call | CallShard | Inspect | Drain)
+    | (LocateGroup | RelayToLeader | GiveUpGroup | CallWorker | TakeCalls | FinishCall | FindDead)
     | (RequestApproval | ReviewJoins | Traced)
 )
 """Messages that the calling side sends and that get a reply."""
@@ -77,6 +90,7 @@ Reply = (
     (Failure | Done | PushPull | Looking | CalledBack | MembersCompared)
     | (Report | Stored | Renewed | Replicated | Written | Values | Ran | Marks | Routes)
     | (GroupView | Enlisted | OfferReply | GroupReply | Called | Inspected | JoinVerdict)
+    | (GroupLocated | TakenCalls | FoundDead)
 )
 """Messages that respond to a request."""
 

@@ -16,11 +16,12 @@ from cache.durable import App
 from cache.durable.host import files, journal
 from cache.durable.host import store as host_store
 from cache.durable.host.store import HostStore
-from cache.durable.locations import InMemory, OnHost, location_of
+from cache.durable.locations import InMemory, OnCluster, OnHost, location_of
 from cache.durable.store import SHARD_COUNT
 from cache.testing import WorkSimulator
 from cache.testing.sim.loop import SimLoop
 from cache.testing.sim.world import SimProcess, World
+from tests.integration.consensus.workers import SimHosts
 
 T = TypeVar("T")
 
@@ -100,7 +101,8 @@ class Worker(Generic[C]):
     def kill(self) -> None:
         """End the process. The system would close its files."""
         self.process.kill()
-        if self.node is None and self.code.app._caller.member is not None:
+        app = self.code.app
+        if isinstance(app._location, OnHost) and app._caller.member is not None:
             self.store._forked()
 
     async def close(self) -> None:
@@ -198,20 +200,43 @@ class Cluster(Generic[C]):
         """Return the worker that has the latest token of a shard."""
         return max(self.running, key=lambda one: one.owned().get(shard, 0))
 
-    async def visit(self, worker: Worker[C]) -> None:
-        """Start a lite member beside a worker, with the same clock, as a script does."""
-        host = worker.process.host
-        process = self.world.process(f"visitor{self.world.now}", host)
-        process.clock.skew = worker.process.clock.skew
-        config = ClusterConfig.local(
-            bind=f"{host}:0", peers=(Address(f"{host}:7400"),), partition_count=8, data=False
-        )
-        node = Node(config, environment=process.environment())
-        await Worker(process, worker.code).run(node.start())
-
     def isolate(self, worker: Worker[C]) -> None:
         host = worker.process.host
         self.world.network.partition([[host], [one for one in self.hosts if one != host]])
+
+
+class Hosts(Cluster[C]):
+    """Hosts with two workers each, which reach Raft and each other through the members."""
+
+    def __init__(self, world: World, load: Callable[[], C], size: int, **settings: Any) -> None:
+        super().__init__(world, load, size, **settings)
+        self.members = SimHosts(world, size, **settings)
+
+    def create(self) -> Worker[C]:
+        """Return a worker on the host that has the fewest."""
+        taken = [one.process.host for one in self.running]
+        process = self.members.process(min(self.hosts, key=taken.count))
+        self.workers.append(_Relayed(process, self.load(), self.members))
+        return self.workers[-1]
+
+    async def start_all(self) -> list[Worker[C]]:
+        missing = [host for host in self.hosts if host not in self.members.members]
+        await asyncio.gather(*map(self.members.start_member, missing))
+        for _ in range(2 * len(self.hosts) - len(self.running)):
+            await self.start()
+        await self.until(self.is_settled)
+        return self.running
+
+
+class _Relayed(Worker[C]):
+    def __init__(self, process: SimProcess, code: C, members: SimHosts) -> None:
+        super().__init__(process, code)
+        self._members = members
+
+    async def start(self, *, worker: bool = True) -> None:
+        client = await self._members.add_worker(self.process.host, self.process)
+        self.code.app._location = OnCluster(client, "app")
+        await super().start(worker=worker)
 
 
 def simulate_cluster(
@@ -220,10 +245,11 @@ def simulate_cluster(
     *,
     size: int = 3,
     seed: int = 0,
+    kind: type[Cluster[C]] = Cluster,
     **settings: Any,
 ) -> T:
     world = World(seed)
-    return world.run(scenario(Cluster(world, load, size, **settings)), limit=100_000)
+    return world.run(scenario(kind(world, load, size, **settings)), limit=100_000)
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    5: "1b0bfe7a59675a0c",
+    5: "46b7f334cde8bee7",
 }
 """The schema of each version. The entry of a released version never changes."""
 

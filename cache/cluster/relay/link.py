@@ -1,0 +1,71 @@
+"""`MemberLink`: the consistent structures of a worker for one event loop, through its host's member."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from cache.cluster.client.messages import Inspect, Inspected
+from cache.cluster.config import ClusterConfig
+from cache.cluster.consistent.caller import GroupCaller
+from cache.cluster.consistent.loop_groups import LoopGroups
+from cache.cluster.environment import Environment
+from cache.cluster.raft.directory import request_timeout
+from cache.cluster.raft.route import LongPolls
+from cache.cluster.raft.status import GroupInfo
+from cache.cluster.relay.messages import GiveUpGroup
+from cache.cluster.relay.route import RelayedRoute, Send
+from cache.cluster.system import system_environment
+from cache.features.drivers import drive
+
+GIVE_UP_ROUNDS: Final = 5
+"""The rounds of requests that giving up a group may take, and one to spare."""
+
+
+class MemberLink(LoopGroups[GroupCaller]):
+    """The Raft groups of a cluster, with sessions of this process.
+
+    Args:
+        send: reaches the members. It must also work under `drive`, for `Consistent.info`.
+        check: see `LoopGroups`.
+        environment: provides the clock and randomness; the real ones by default.
+    """
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        send: Send,
+        *,
+        check: Callable[[], None] | None = None,
+        environment: Environment | None = None,
+    ) -> None:
+        self.send = send
+        self.environment = environment or system_environment()
+        self._polls = LongPolls()
+        super().__init__(config, self.environment.clock, check)
+
+    def _make_group(self, name: str) -> GroupCaller:
+        return GroupCaller(
+            name,
+            route=RelayedRoute(name, self.send, self._scope),
+            polls=self._polls,
+            guard=self._guard,
+            config=self.config,
+            clock=self._clock,
+            rng=self.environment.seed(f"raft/{name}"),
+            scope=self._scope,
+        )
+
+    def _info(self) -> dict[str, GroupInfo]:
+        async def inspect() -> object:
+            return await self.send(None, Inspect("consensus"), self.config.operation_timeout)
+
+        reply = drive(inspect())
+        assert isinstance(reply, Inspected)
+        return msgspec.msgpack.decode(reply.result, type=dict[str, GroupInfo])
+
+    async def _give_up(self, group: str, uuid: str, assume_dead: bool) -> None:
+        timeout = GIVE_UP_ROUNDS * request_timeout(self.config.consistent)
+        await self.send(None, GiveUpGroup(group, uuid, assume_dead), timeout)
