@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from xxhash import xxh3_64_intdigest
 
@@ -26,6 +26,9 @@ from cache.store.changes import ENTRY, EntryChange, Mark
 
 if TYPE_CHECKING:
     from cache.cluster.monitoring.report_types import ListedMember
+
+UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans")
+"""The counts of `NodeStats` that are 0 on a settled member."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,10 +6,9 @@ host, so other nodes pay nothing. Spans name maps and members, never keys, value
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any, Final
@@ -17,21 +16,11 @@ from typing import Any, Final
 from cache.backends.host import Host
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.host_node import HostNode
-from cache.cluster.ids import Address
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES, HOST_GAUGES
 from cache.cluster.monitoring.report_types import MetricsReport
-from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.node import Node
-from cache.cluster.owner.replies import ReplyOrAwaitable, confirmed, watch_reply
-from cache.cluster.routing.router import Router
-from cache.cluster.services import Services
-from cache.cluster.transport.messages import Traced
-from cache.cluster.transport.rpc import Handler, Peer, RpcEndpoint
-from cache.cluster.wire.encoding import encode_apart
-from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES
-from cache.cluster.wire.registry import Reply, Request
-from cache.errors import CacheError, CodecError, ConfigError
+from cache.errors import CacheError, ConfigError
 from cache.features.entries.operations import Edits, Get, Put, Removals
 from cache.features.handle import Handle
 from cache.ports.reports import Reports
@@ -98,93 +87,10 @@ def instrument(
         scope = {"cache.member": name, "cache.scope": str(next(_SCOPES))}
         return metrics.get_meter("cachegrid", "", meter_provider, None, scope)
 
-    def attach(router: Router, name: str) -> metrics.Meter:
-        meter = new_meter(name, is_instrumented=router.site.rpc.serve_traced is not None)
-        _Spans(tracer, meter, router, name).wrap()
-        return meter
-
-    def attach_member(services: Services) -> None:
-        name = services.membership.local().name
-        readings = _Readings(attach(services.router, name), name)
-        services.replication.scope.spawn(readings.follow(services.monitoring), name="telemetry")
-
-    if isinstance(node, ClusterClient):
-        attach(node.router, "client")
-    elif isinstance(node, HostNode):
+    if isinstance(node, HostNode):
         meter = new_meter(node.name, is_instrumented="run" in vars(node._host.backend))
         _HostSpans(tracer, meter, node._host, node.name).wrap()
         _HostReadings(meter, node.name, node._host)
-    else:
-        node.with_services(attach_member)
-
-
-class _Spans:
-    """Makes the spans of one member or client, inside traces that the application has begun."""
-
-    def __init__(
-        self, tracer: trace.Tracer, meter: metrics.Meter, router: Router, member: str
-    ) -> None:
-        self._tracer = tracer
-        self._router = router
-        self._rpc: RpcEndpoint = router.site.rpc
-        self._call_plainly = self._rpc.call
-        self._member = {"cache.member": member}
-        self._durations = _durations(meter)
-
-    def wrap(self) -> None:
-        """Replace the methods on these instances."""
-        for method, name in OPERATIONS.items():
-            setattr(self._router, method, partial(self._run, name, getattr(self._router, method)))
-        self._rpc.call = self._call  # type: ignore[method-assign]  # Only this endpoint pays.
-        self._rpc.serve_traced = self._serve
-
-    async def _run(
-        self, name: str, method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any
-    ) -> Any:
-        attributes, now = {**self._member, "cache.operation": name}, self._router.clock.monotonic
-        began, response = now(), method(*arguments, **options)
-        try:
-            if not trace.get_current_span().is_recording():
-                return await response
-            span = self._tracer.start_span(f"cache.{name}", attributes=self._member)
-            if name in ("get", "set"):
-                span.set_attribute("cache.map", arguments[0])
-            return await confirmed(_in_span(span, response), None)
-        except Exception as error:
-            attributes["error.type"] = type(error).__name__
-            raise
-        finally:
-            self._durations.record(now() - began, attributes)
-
-    def _call(self, to: Address, request: Request, **options: Any) -> asyncio.Future[Reply]:
-        # Any: the keywords of `RpcEndpoint.call`.
-        if type(request).__name__ not in TRACED or not trace.get_current_span().is_recording():
-            return self._call_plainly(to, request, **options)
-        span = self._start(request, trace.SpanKind.CLIENT)
-        span.set_attribute("server.address", to)
-        response = self._call_plainly(to, _traced(request, span), **options)
-        _in_span(span, response)
-        return response
-
-    def _serve(
-        self, parent: str, handler: Handler, request: Request, peer: Peer
-    ) -> Reply | Awaitable[Reply]:
-        span = self._start(request, trace.SpanKind.SERVER, _W3C.extract({"traceparent": parent}))
-        try:
-            with _current(span):
-                response = handler(request, peer)
-        except Exception as error:
-            _end(span, error)
-            raise
-        return _in_span(span, response)
-
-    def _start(self, request: Request, kind: trace.SpanKind, parent: Any = None) -> trace.Span:
-        span = self._tracer.start_span(
-            f"cache/{type(request).__name__}", parent, kind, self._member
-        )
-        if isinstance(map_name := getattr(request, "map", None), str):
-            span.set_attribute("cache.map", map_name)
-        return span
 
 
 class _HostSpans:
@@ -234,28 +140,6 @@ def _durations(meter: metrics.Meter) -> metrics.Histogram:
     )
 
 
-def _traced(request: Request, span: trace.Span) -> Request:
-    """Return the request with the span's id. A large one stays plain, so that it cannot outgrow a limit."""
-    carrier: dict[str, str] = {}
-    _W3C.inject(carrier, trace.set_span_in_context(span))
-    try:
-        body, large_values = encode_apart(request)
-    except CodecError:
-        return request  # The endpoint reports this in its future.
-    if large_values or len(body) >= OUT_OF_BAND_BYTES or not carrier:
-        return request
-    return Traced(carrier["traceparent"], body)
-
-
-def _in_span(span: trace.Span, response: ReplyOrAwaitable) -> ReplyOrAwaitable:
-    """Return `response`, whose end also ends `span`."""
-    return watch_reply(response, partial(_end, span), partial(_current, span))
-
-
-def _current(span: trace.Span) -> AbstractContextManager[object]:
-    return trace.use_span(span, record_exception=False, set_status_on_exception=False)
-
-
 def _end(span: trace.Span, error: BaseException | None) -> None:
     if error is not None:
         span.set_attribute("error.type", type(error).__name__)
@@ -285,15 +169,6 @@ class _Readings:
         self, name: str, options: metrics.CallbackOptions
     ) -> Iterable[metrics.Observation]:
         return self._latest.get(name, ())
-
-    async def follow(self, monitoring: Monitoring) -> None:
-        """Copy the readings until the node closes."""
-        try:
-            while True:
-                self._copy(monitoring.readings())
-                await asyncio.sleep(INTERVAL)
-        finally:
-            self._latest = {}
 
     def _copy(self, report: MetricsReport) -> None:
         latest = {

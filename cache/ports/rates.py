@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from cache.cluster.monitoring.histogram import empty
-from cache.cluster.monitoring.meter import STEP, STEPS
-from cache.cluster.monitoring.report_types import MapCounts, TrendStep
+from cache.cluster.monitoring.report_types import STEP, STEPS, MapCounts, TrendStep
 from cache.ports.census import MapCensus
 
 

@@ -26,7 +26,7 @@ from cache.globs import expression
 from cache.store.addresses import TOPICS
 
 if TYPE_CHECKING:
-    from cache.cluster.topics.subscription import Subscription
+    from cache.cluster.resp.channels import Listening as Subscription
 
 QUEUE_MAX: Final = 16_384
 """Messages of Python that may wait for the port, whose process may be busy."""
@@ -64,8 +64,8 @@ class HostTopics:
         while True:
             try:
                 message = await anext(stream)
-                if (publisher := MemberId(message.publisher)) != self._publisher:
-                    subscription.deliver(message.topic, encode_value(message.value), publisher)
+                if message.publisher != self._publisher:
+                    subscription.deliver(message.topic, encode_value(message.value))
             except (ClosedError, StopAsyncIteration):
                 return
             except CacheError:  # One message is unreadable, or the store is busy.
@@ -93,7 +93,7 @@ class HostTopics:
         count = await self._backend.run(Publish(at, topic, encode((topic, self._publisher, value))))
         matching = (one for one, pattern in self._of_patterns.items() if pattern.fullmatch(topic))
         for subscription in [*self._of_topic.get(topic, ()), *matching]:
-            subscription.deliver(topic, value, self._publisher)
+            subscription.deliver(topic, value)
         return count
 
     def steps(self, subscriber_count: int, size_bytes: int) -> int:

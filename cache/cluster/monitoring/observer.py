@@ -15,9 +15,9 @@ from typing import Final, TypeVar
 
 from cache.cluster.ids import Address
 from cache.cluster.monitoring import views
-from cache.cluster.monitoring.meter import STEP
 from cache.cluster.monitoring.prometheus import exposition
 from cache.cluster.monitoring.report_types import (
+    STEP,
     DroppedReport,
     EventReport,
     KeyReport,

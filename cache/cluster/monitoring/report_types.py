@@ -23,6 +23,12 @@ NUMBER_MAX: Final = 2**63 - 1
 DROPPED_MAX: Final = 100
 """Number of dropped writes that a member remembers. The oldest is discarded first."""
 
+STEP: Final = 5
+"""Seconds between two samples of the counts. Members take them at the same multiples of their wall time."""
+
+STEPS: Final = 120
+"""Number of steps that are remembered."""
+
 Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=NUMBER_MAX)]
 """A duration, or a Unix time."""

@@ -11,17 +11,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from typing import Final, Protocol
 
-from cache.cluster.ids import MemberId
 from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Push, encode
 from cache.cluster.resp.values import as_text
-from cache.cluster.topics.interest import NAMES_MAX
-from cache.cluster.topics.subscription import Subscription
 from cache.codec import decode_value, encode_value
 from cache.features.topics.plain import NAME_MAX
 
-MEMBER_SUBSCRIPTIONS_MAX: Final = NAMES_MAX // 2
-"""Maximum subscriptions of all clients. It bounds their memory, and leaves names for the application."""
+MEMBER_SUBSCRIPTIONS_MAX: Final = 32_768
+"""Maximum subscriptions of all clients. It bounds their memory."""
 
 _ESCAPED_ZERO: Final = 0x10FE00
 _UNESCAPE: Final = {_ESCAPED_ZERO + byte: 0xDC00 + byte for byte in range(0x80, 0x100)}
@@ -55,11 +52,11 @@ class SubscriberCounts(Protocol):
 class Topics(Protocol):
     """The topics of a cluster or of a host, as channels use them."""
 
-    def add(self, subscription: Subscription) -> Awaitable[None]:
+    def add(self, subscription: Listening) -> Awaitable[None]:
         """Start delivering to `subscription`; return once the responding members know of it."""
         ...
 
-    def remove(self, subscription: Subscription) -> None:
+    def remove(self, subscription: Listening) -> None:
         """Stop delivering to `subscription`."""
         ...
 
@@ -76,26 +73,25 @@ class Topics(Protocol):
         ...
 
 
-class Listening(Subscription):
+class Listening:
     """One client's subscription to a channel or pattern. It pushes each message immediately."""
 
     def __init__(
         self,
-        topics: Topics,
         client: Subscriber,
         name: bytes,
         *,
         is_pattern: bool,
         encoder: Callable[[bytes | None, str, bytes, int], bytes],
     ) -> None:
-        super().__init__((is_pattern, to_topic(name)), add=topics.add, remove=topics.remove)
+        self.name = is_pattern, to_topic(name)
         self._client = client
         self._pattern = name if is_pattern else None
         self._encode = encoder
         self.is_confirmed = False
         """Whether the subscription was confirmed to the client. No message is pushed before that."""
 
-    def deliver(self, topic: str, value: bytes, publisher: MemberId) -> None:
+    def deliver(self, topic: str, value: bytes) -> None:
         """Push a message, unless Redis has no form for its value."""
         client = self._client
         if self.is_confirmed and (
@@ -136,7 +132,7 @@ class Channels:
             return
         self.check_capacity(1)
         listening = held[name] = Listening(
-            self._topics, client, name, is_pattern=is_pattern, encoder=self._encode
+            client, name, is_pattern=is_pattern, encoder=self._encode
         )
         self._subscription_count += 1
         try:

@@ -30,7 +30,6 @@ from cache.cluster.resp.replies import (
 )
 from cache.cluster.resp.transaction import PartitionCommands, Transaction
 from cache.cluster.resp.values import to_key
-from cache.cluster.routing.outcomes import each
 from cache.errors import CacheError, IndeterminateError
 
 KEYS_MAX: Final = 4096
@@ -38,6 +37,9 @@ KEYS_MAX: Final = 4096
 
 WORDS_MAX: Final = 250_000
 """Words of all commands of a transaction."""
+
+CONCURRENT_MAX: Final = 64
+"""Parts of a batch that run at the same time."""
 
 QUEUED: Final = SimpleString(b"QUEUED")
 
@@ -263,20 +265,21 @@ async def _run_batch(client: Client, transaction: Transaction) -> dict[int, Iter
     errors: list[CacheError] = []
     size = 0
 
-    async def run(partition: int) -> None:
-        nonlocal size
-        if errors:
-            return
-        try:
-            replies = await _run_part(client, transaction.parts[partition], watched=[]) or []
-            size += size_bytes(replies)
-            _check_reply(client, size)
-            results[partition] = iter(replies)
-        except CacheError as error:
-            errors.append(error)
-        await asyncio.sleep(0)  # A lone member would run all partitions without a pause.
+    waiting = iter([partition for partition, part in transaction.parts.items() if part.commands])
 
-    await each([partition for partition, part in transaction.parts.items() if part.commands], run)
+    async def work() -> None:
+        nonlocal size
+        while not errors and (partition := next(waiting, None)) is not None:
+            try:
+                replies = await _run_part(client, transaction.parts[partition], watched=[]) or []
+                size += size_bytes(replies)
+                _check_reply(client, size)
+                results[partition] = iter(replies)
+            except CacheError as error:
+                errors.append(error)
+            await asyncio.sleep(0)  # A lone member would run all parts without a pause.
+
+    await asyncio.gather(*(work() for _ in range(min(CONCURRENT_MAX, len(transaction.parts)))))
     if errors and (results or any(isinstance(error, IndeterminateError) for error in errors)):
         raise IndeterminateError(f"a part of the transaction failed: {errors[0]}")
     if errors:
