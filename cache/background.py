@@ -1,7 +1,7 @@
 """The background event loop for blocking code: one per process, in a thread, started on first use.
 
 `SyncCache` runs operations there that need a loop. The thread is a daemon. When the interpreter exits, it
-closes the adopted workers, then the members with stores, then the other caches, and stops.
+closes the adopted workers, then the adopted caches, and stops.
 A forked child starts its own loop. It is uvloop's if that is installed; under gevent, see `greenlets.py`.
 """
 
@@ -20,33 +20,19 @@ import traceback
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
-from cache.exits.async_members import AsyncMember, async_members
-from cache.exits.celery import is_celery_child_exiting
-from cache.exits.children import (
-    call_after_child_import,
-    call_before_server_forks,
-    is_child_exiting,
-    is_fork_server,
-    is_from_fork_server,
-    is_pool_child,
-)
-from cache.exits.deadline import EXIT_TIMEOUT, ExitDeadline
-from cache.exits.hooks import call_at_child_exit, call_before_thread_pools_stop
-from cache.exits.pools import call_after_parent, wait_for_children
-from cache.exits.sigterm import restore_handler_at_exit, track_async_member
-from cache.exits.uwsgi import check_thread_can_run, running_uwsgi
 from cache.forks import watch
-from cache.interface import ConnectedCache
 from cache.logs import GuardedLogger
 from cache.threads import (
+    LastingPool,
     late_lock,
     reserve_standard_descriptors,
     running_loop,
+    running_uwsgi,
     singleton,
     thread_library,
 )
@@ -54,20 +40,18 @@ from cache.threads import (
 logger = GuardedLogger(__name__)
 
 R = TypeVar("R")
-C = TypeVar("C", bound="Closable")
+
+EXIT_MARGIN: Final = 5.0
+"""Seconds that a close at exit may take beyond its `leave_timeout`."""
+
+LEAVE_TIMEOUT: Final = 20.0
+"""The `leave_timeout` of a cache that has no such setting."""
 
 STOP_MARGIN: Final = 1.0
-"""Seconds that the loop may take to stop after its `ExitDeadline`."""
+"""Seconds that the loop may take to stop after the closes have ended."""
 
 DEADLOCK_CHECK_INTERVAL: Final = 0.25
 """Seconds between checks whether the loop waits for a lock of a thread that waits for the loop."""
-
-TOO_LATE: Final = (
-    "this process is exiting, or the parent of its pool is, and the member has left. End requests"
-    " before the server's timeout, and within half of its graceful timeout after a stop. Join threads that"
-    " use the cache, and register exit handlers after opening it. Under Celery, start it before"
-    " `worker_process_shutdown`"
-)
 
 IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
 """True while a command such as `cache check` imports the application, which must not start as a worker."""
@@ -78,14 +62,6 @@ class Closable(Protocol):
 
     async def close(self) -> None:
         """Close the cache. Idempotent."""
-        ...
-
-
-class Worker(Closable, Protocol):
-    """An app whose `close` waits for its running tasks."""
-
-    def _hurry(self) -> None:
-        """Make `close` stop waiting for the running tasks."""
         ...
 
 
@@ -123,7 +99,6 @@ class LoopThread:
     """An event loop in a thread of its own."""
 
     def __init__(self) -> None:
-        self._has_thread_pool_hook = False  # A forked child inherits the hook.
         self._renew()
         watch(self, LoopThread._forked)
         atexit.register(self.exit)
@@ -135,14 +110,12 @@ class LoopThread:
         self._is_starting = False
         self._unfinished: _Start | None = None
         self.has_exited = False
-        self._began_before_celery_exit = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._stopping: asyncio.Event | None = None
         self._stopped: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._adopted: WeakSet[Closable] = WeakSet()
-        self._workers: WeakSet[Worker] = WeakSet()
-        self._storing: WeakSet[Closable] = WeakSet()
+        self._workers: WeakSet[Closable] = WeakSet()
         self.is_ending = False
         """Whether the exit has begun to close the workers."""
 
@@ -199,56 +172,7 @@ class LoopThread:
             self._thread = start.wait()
         finally:
             self._is_starting = False
-        self._began_before_celery_exit = not is_celery_child_exiting()
-        call_at_child_exit(self.exit, finish=self._close_thread_users)
         self._unfinished = None
-
-    def loop_for_member(self) -> asyncio.AbstractEventLoop:
-        """Return the loop for a member that is about to start, and arrange its leave in a child process.
-
-        Raises:
-            ClosedError: nothing would close the member. It would load the dump and never write a new one.
-        """
-        if not self._is_too_late():
-            if is_pool_child():
-                call_after_parent(self.exit_early)
-            elif is_fork_server():
-                call_before_server_forks(self._leave_fork_server)
-            else:
-                call_after_child_import(self._begin_child)
-            loop = self.loop()
-            if not self._is_too_late():  # An exit that begins from now on finds the loop.
-                return loop
-        raise ClosedError(TOO_LATE)
-
-    def follow_parent(self) -> None:
-        """Let a data member that starts on the running loop leave with the parent of this pool's child.
-
-        Raises:
-            ClosedError: the parent has left already.
-        """
-        if asyncio.get_running_loop() is not self._loop:
-            call_after_parent(self.exit_early)
-            if self.has_exited:
-                raise ClosedError(TOO_LATE)
-
-    def _begin_child(self) -> None:
-        """Arrange the leave of a member that started while this child imported the application."""
-        if is_from_fork_server():  # A spawned child runs `atexit`.
-            call_at_child_exit(self.exit, finish=self._close_thread_users)
-        if is_pool_child():
-            call_after_parent(self.exit_early)
-
-    def _leave_fork_server(self) -> None:
-        """Close the caches that an import has started here, and let the children start them again.
-
-        A fork server outlives its parent, so the end of a container would kill it with all entries.
-        """
-        caches = [one for one in self._adopted if isinstance(one, ConnectedCache) and one.loop]
-        self._finish_work()
-        self.stop()
-        for cache in caches:
-            cache._reopen()
 
     def _run(self, start: _Start) -> None:
         try:
@@ -270,50 +194,22 @@ class LoopThread:
         self._loop = asyncio.get_running_loop()
         _pin_clock(self._loop)
         self._loop.set_exception_handler(_log_loop_error)
+        self._loop.set_default_executor(LastingPool(thread_name_prefix="cache.loop"))
         self._stopping = asyncio.Event()
         start.end(threading.current_thread())
         await self._stopping.wait()
         await _close_all(list(self._adopted))
         self._adopted.clear()
         self._workers.clear()
-        self._storing.clear()
 
     def adopt(self, cache: Closable) -> None:
         """Register a cache on this loop to be closed at exit. The reference is weak."""
         self._adopted.add(cache)
 
-    def adopt_worker(self, worker: Worker) -> None:
-        """Register an app to be closed first at exit, because its tasks need the caches and thread pools."""
-        self._adopt_early(worker, self._workers)
-
-    def adopt_storing(self, cache: Closable) -> None:
-        """Register a member to be closed before the thread pools stop, because its stores may need them."""
-        self._adopt_early(cache, self._storing)
-
-    def _adopt_early(self, closable: C, group: WeakSet[C]) -> None:
-        self.adopt(closable)
-        group.add(closable)
-        if not self._has_thread_pool_hook:
-            self._has_thread_pool_hook = True
-            call_before_thread_pools_stop(self._close_thread_users)
-            restore_handler_at_exit(self.exit_early, os.getpid())  # A later hook runs first.
-
-    def _close_thread_users(self) -> None:
-        """Close the apps and members that need thread pools."""
-        try:
-            self._finish_work()
-        finally:  # A signal handler may have called `sys.exit`.
-            self._close_now(list(self._storing))
-
-    def _finish_work(self) -> None:
-        if self._loop is not None and (workers := list(self._workers)):
-            self.is_ending = True
-            self._close_now(workers)
-
-    def _close_now(self, closables: Sequence[Closable]) -> None:
-        if self._loop is not None and closables:
-            with contextlib.suppress(ClosedError):
-                _wait_until_closed(submit(self._loop, _close_all, closables))
+    def adopt_worker(self, worker: Closable) -> None:
+        """Register an app to be closed first at exit, because its tasks need the caches."""
+        self.adopt(worker)
+        self._workers.add(worker)
 
     def check_deadlock(self) -> None:
         """Raise `IndeterminateError` if the loop waits for an import or logging handler of this thread.
@@ -330,49 +226,27 @@ class LoopThread:
             _check_import(frame)
             _check_logging_handler(frame)
 
-    def _is_too_late(self) -> bool:
-        """Return whether nothing would close a cache that starts now."""
-        if not self._began_before_celery_exit and is_celery_child_exiting():
-            return True
-        return self.has_exited or (is_child_exiting() and not self.is_ending)
-
     def exit(self) -> None:
-        """Stop because the process ends. Nothing would close a cache that starts after this."""
+        """Close the apps and then the caches, because the process ends."""
+        self.is_ending = True
         try:
-            self._finish_work()
+            if self._loop is not None and (workers := list(self._workers)):
+                with contextlib.suppress(ClosedError):
+                    _wait_until_closed(submit(self._loop, _close_all, workers), workers)
         finally:  # A signal handler may have called `sys.exit`.
             self.has_exited = True
             self.stop()
-
-    def exit_early(self, task_timeout: float | None = None) -> None:
-        """Close all apps and caches while the application still runs. The members in its pools leave, too.
-
-        Args:
-            task_timeout: the longest wait for running tasks, if a kill would otherwise precede the dump.
-        """
-        if task_timeout is not None and (loop := self._loop) is not None:
-            with contextlib.suppress(RuntimeError):  # The loop was closed already.
-                for worker in list(self._workers):
-                    loop.call_soon_threadsafe(loop.call_later, task_timeout, worker._hurry)
-        try:
-            self.exit()
-            # A pool's child has no lifespan that would close its async members.
-            if is_pool_child():
-                async_members().begin_leave()
-                if running_loop() is None:
-                    async_members().wait_while_busy()
-        finally:
-            wait_for_children(EXIT_TIMEOUT + STOP_MARGIN)
 
     def stop(self) -> None:
         """Close the adopted caches and stop the thread. A later call of `loop` starts a new one."""
         thread, loop, stopping = self._thread, self._loop, self._stopping
         if thread is None or loop is None or stopping is None:
             return
+        adopted = list(self._adopted)
         with contextlib.suppress(RuntimeError):  # The loop was closed already.
             loop.call_soon_threadsafe(stopping.set)
         # Python 3.11 takes a thread for finished once its `join` was interrupted (bpo-45274).
-        _wait_until_closed(self._stopped)
+        _wait_until_closed(self._stopped, adopted)
         thread.join(STOP_MARGIN)
         with self._lock():
             self._loop = self._thread = self._stopping = self._unfinished = None
@@ -408,7 +282,7 @@ def _check_logging_handler(frame: FrameType) -> None:
 def _runner() -> AbstractContextManager[asyncio.Runner]:
     """Return the runner that suits this process. It creates its loop when a thread enters it."""
     if uwsgi := running_uwsgi():
-        check_thread_can_run(uwsgi)
+        _check_thread_can_run(uwsgi)
     if thread_library() == "eventlet":
         raise ConfigError(
             "eventlet has patched `threading`, which this cache does not support; use gevent, threads or"
@@ -425,6 +299,19 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
         return asyncio.Runner()
     reserve_standard_descriptors()
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+
+
+def _check_thread_can_run(uwsgi: ModuleType) -> None:
+    """Raise `ConfigError` if uWSGI would stall or lose a thread, because calls would wait without end."""
+    if not uwsgi.has_threads:
+        raise ConfigError("uWSGI runs no background thread between requests; set `enable-threads`")
+    master = uwsgi.masterpid()
+    if master == os.getpid() or not (master or uwsgi.worker_id() or uwsgi.numproc == 1):
+        # uWSGI skips Python's fork hooks, so a worker would not notice that it lacks the thread.
+        raise ConfigError(
+            "uWSGI has not forked its workers yet, and they cannot inherit a running cache; set"
+            " `lazy-apps`, or make the first call in a worker"
+        )
 
 
 def _pin_clock(loop: asyncio.AbstractEventLoop) -> None:
@@ -447,30 +334,32 @@ def _log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) ->
         logger.exception("cache.loop_error error=%r", context.get("exception", context["message"]))
 
 
-def _wait_until_closed(closing: concurrent.futures.Future[None]) -> None:
-    deadline = ExitDeadline(STOP_MARGIN)
-
-    def wait() -> None:
-        while not closing.done() and (seconds := deadline.next_wait()):
-            with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
-                closing.exception(seconds)
-
-    delay_exit(wait)
+def _patience(closables: Sequence[Closable]) -> float:
+    """Return the seconds for which an exit waits. Without a limit, a close that hangs would block it."""
+    configs = [getattr(one, "config", None) for one in closables]
+    timeouts = (getattr(one, "leave_timeout", LEAVE_TIMEOUT) for one in configs)
+    return max(timeouts, default=LEAVE_TIMEOUT) + EXIT_MARGIN
 
 
-async def _close_all(caches: Sequence[Closable]) -> None:
-    deadline = ExitDeadline()
-    async with asyncio.TaskGroup() as group:
-        pending = {group.create_task(_close(cache)) for cache in caches}
-        while pending and (seconds := deadline.next_wait()):
-            _, pending = await asyncio.wait(pending, timeout=seconds)
-        for task in pending:
-            task.cancel()
-    if pending:
+def _wait_until_closed(
+    closing: concurrent.futures.Future[None], closables: Sequence[Closable]
+) -> None:
+    seconds = _patience(closables) + STOP_MARGIN
+    with contextlib.suppress(TimeoutError, concurrent.futures.CancelledError):
+        delay_exit(lambda: closing.exception(seconds))
+
+
+async def _close_all(closables: Sequence[Closable]) -> None:
+    seconds = _patience(closables)
+    try:
+        async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
+            for closable in closables:
+                group.create_task(_close(closable))
+    except TimeoutError:
         logger.warning(
-            "cache.not_closed: entries may be lost, because closing took over %.0f s and made no progress."
-            " Call close() before the exit to wait longer",
-            EXIT_TIMEOUT,
+            "cache.not_closed: the exit has stopped waiting after %.0f s. Call close() before it to wait"
+            " longer",
+            seconds,
         )
 
 
@@ -485,19 +374,6 @@ async def _close(cache: Closable) -> None:
 def loop_thread() -> LoopThread:
     """Return the `LoopThread` of this process."""
     return LoopThread()
-
-
-def register_async_member(
-    close: Callable[[], Coroutine[Any, Any, None]], dump: Callable[[], None]
-) -> Callable[[], None]:
-    """Register a member of the running loop, so that SIGTERM or a time limit closes it, or the exit dumps it.
-
-    Returns:
-        The function to call when the member has stopped.
-    """
-    loop = asyncio.get_running_loop()
-    begin_close = functools.partial(submit, loop, async_members().close_after_apps, close)
-    return track_async_member(AsyncMember(loop, begin_close, dump), loop_thread().exit_early)
 
 
 def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = False) -> None:
@@ -612,7 +488,7 @@ def wait_for(call: Call[R]) -> R:
 def delay_exit(wait: Callable[[], object]) -> None:
     """Wait for a cache that closes, and hold back the `SystemExit` of a signal handler until then.
 
-    An application that calls `sys.exit` at SIGTERM would otherwise end a member that is writing its dump.
+    An application that calls `sys.exit` at SIGTERM would otherwise cut its tasks or its drain short.
     """
     try:
         wait()

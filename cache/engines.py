@@ -30,7 +30,6 @@ from cache.coroutines import run_at_once
 from cache.durations import Default
 from cache.entries import ABSENT, UNKNOWN
 from cache.errors import CacheError, ClosedError, CodecError, WrongLoopError
-from cache.exits.sigterm import call_at_sigterm
 from cache.features.drivers import drive
 from cache.flights import Flight, Loaded, ThreadFlight, check_factory
 from cache.forks import watch
@@ -38,11 +37,8 @@ from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache
 from cache.keys import Key, Ttl
 from cache.local import LocalCache
 from cache.local.base import InProcessCache
-from cache.logs import GuardedLogger
 from cache.threads import running_loop
 from cache.waits import CURRENT, Waits
-
-logger = GuardedLogger(__name__)
 
 R = TypeVar("R")
 
@@ -375,15 +371,7 @@ class LoopEngine:
         self._is_member = isinstance(root, ConnectedCache) and root.is_member
         self._connected = root if isinstance(root, ConnectedCache) else None
         self._read_here = root.read_here if isinstance(root, ReadsHere) else None
-        self._has_warned = False
         watch(self, LoopEngine._in_child)
-        if loop is None:  # The first call may come from a thread that cannot set a handler.
-            self._leave_at_sigterm(is_starting=False)
-
-    def _leave_at_sigterm(self, *, is_starting: bool) -> bool:
-        return not self._is_member or call_at_sigterm(
-            loop_thread().exit_early, is_starting=is_starting
-        )
 
     def _in_child(self) -> None:
         self._given_loop = None  # That loop belongs to the parent.
@@ -397,16 +385,13 @@ class LoopEngine:
             if loop is not None and not loop.is_closed():
                 return loop
         thread = loop_thread()
-        has_stores = self._connected is not None and self._connected._has_stores
-        (thread.adopt_storing if has_stores else thread.adopt)(self.root)
-        loop = thread.loop_for_member() if self._is_member else thread.loop()
-        if not self._leave_at_sigterm(is_starting=True) and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "cache.no_sigterm_handler: SIGTERM will end this member like a crash; open the cache in the"
-                " main thread, for example in wsgi.py"
+        if self._is_member and thread.has_exited:
+            raise ClosedError(
+                "this process is exiting, and its member has left; register exit handlers after opening"
+                " the cache"
             )
-        return loop
+        thread.adopt(self.root)
+        return thread.loop()
 
     def _check_may_wait(self, loop: asyncio.AbstractEventLoop) -> None:
         running, connected = running_loop(), self._connected

@@ -586,9 +586,6 @@ class ConnectedCache(Cache[V]):
     is_member: bool = False
     """Whether the cache runs a node. Its process holds entries, so it must shut down gracefully."""
 
-    _has_stores: bool = False
-    """Whether that node calls stores, which are the application's code."""
-
     @property
     @abstractmethod
     def loop(self) -> AbstractEventLoop | None:

@@ -11,11 +11,12 @@ import functools
 import ipaddress
 import os
 import socket
+import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
 
-from cache.threads import DaemonThreads, is_python_exiting
+from cache.threads import DaemonThreads
 
 NAMES_MAX: Final = 4096
 """Names whose lookups are kept. Membership updates can bring any names."""
@@ -53,7 +54,7 @@ def start_lookup(host: str) -> asyncio.Future[list[str]]:
     try:
         lookup = DaemonThreads("names").submit(_look_up, host)
     except RuntimeError:
-        if previous is not None and is_python_exiting():
+        if previous is not None and not threading.main_thread().is_alive():
             return asyncio.wrap_future(previous)
         lookup = Future()
         try:

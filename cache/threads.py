@@ -17,6 +17,7 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
+from types import ModuleType
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
@@ -104,30 +105,23 @@ def _pools(_process: int) -> dict[type, WeakValueDictionary[object, Any]]:  # An
     return {}
 
 
-def threads_delay_exit() -> bool:
-    """Return whether a thread runs that Python waits for before `atexit`.
+class LastingPool(ThreadPoolExecutor):
+    """A pool that also serves `atexit`. Python stops all pools before that, while tasks still need them."""
 
-    Python also waits for the threads of executors. They are daemons if a daemon has started them, such as a
-    request's thread in uWSGI or FastAPI. Idle ones end when the exit begins, so they count only from then on.
-    """
-    awaited = executor_threads() if is_python_exiting() else set()
-    others = (one for one in threading.enumerate() if one is not threading.main_thread())
-    return any(one in awaited or not one.daemon for one in others)
-
-
-def executor_threads() -> set[threading.Thread]:
-    """Return the threads of all executors. Each process pool has one. Python has no public list of them."""
-    tables = (
-        getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", None),
-        getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", None),
-    )
-    # `keyrefs` is atomic; other threads run.
-    return {one for table in tables if table for key in table.keyrefs() if (one := key())}
+    def submit(self, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
+        """Start the call in the pool, or else in a thread of its own."""
+        try:
+            return super().submit(function, *args, **kwargs)
+        except RuntimeError as error:
+            if "shutdown" not in str(error):  # At the thread limit, the call stays queued.
+                raise
+            return DaemonThreads("exit").submit(function, *args, **kwargs)
 
 
-def is_python_exiting() -> bool:
-    """Return whether the main thread has begun the interpreter's shutdown."""
-    return bool(threading._SHUTTING_DOWN)  # type: ignore[attr-defined]  # It is private.
+def running_uwsgi() -> ModuleType | None:
+    """Return the module that uWSGI adds to its processes, or None in any other process."""
+    uwsgi = sys.modules.get("uwsgi")
+    return uwsgi if hasattr(uwsgi, "has_threads") else None  # An application may have this name.
 
 
 def can_set_signal_handler() -> bool:

@@ -102,7 +102,7 @@ class Maps:
     def _background_loop(self) -> asyncio.AbstractEventLoop:
         from cache.background import loop_thread
 
-        loop_thread().adopt_storing(self)  # A script flushes its queued writes when it ends.
+        loop_thread().adopt(self)  # A script flushes its queued writes when it ends.
         return loop_thread().loop()
 
     async def _keep_flushing(self) -> None:

@@ -19,7 +19,6 @@ from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.decorator.tasks import Work
 from cache.durations import DEFAULT
 from cache.entries import ABSENT, CacheEntry
-from cache.exits.hooks import are_thread_pools_stopping
 from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
 from cache.keys import Key, Ttl
@@ -172,7 +171,8 @@ class BlockingCalls(Decisions[Future[Any]]):
             if self._threads is None:
                 self._threads = ThreadPoolExecutor(REFRESH_THREADS, "cache.refresh")
             with suppress(RuntimeError):
-                refresh = self._threads.submit(detached_context().run, _run_unless_exiting, work)
+                run = partial(_run_unless_stopped, self._threads, work)
+                refresh = self._threads.submit(detached_context().run, run)
                 self._refreshes[key] = refresh
                 refresh.add_done_callback(partial(self._discard_refresh, key))
                 return refresh
@@ -200,6 +200,11 @@ class BlockingCalls(Decisions[Future[Any]]):
             threads.shutdown(cancel_futures=True)
 
 
-def _run_unless_exiting(work: Work) -> Any:
-    """Run queued work, or drop it at exit, because Python waits for the whole queue."""
-    return ABSENT if are_thread_pools_stopping() else run_at_once(work())
+def _run_unless_stopped(pool: ThreadPoolExecutor, work: Work) -> Any:
+    """Run queued work, or drop it if its pool refuses more. At exit, Python waits for the whole queue."""
+    try:
+        pool.submit(int)
+    except RuntimeError as error:
+        if "shutdown" in str(error):
+            return ABSENT
+    return run_at_once(work())

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSimError
 
 from cache.asyncio_cleanup import anyio_shield
-from cache.background import loop_thread, wait_for
+from cache.background import wait_for
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.etcd import EtcdPeers
@@ -37,7 +37,6 @@ from cache.durable.reports import Report
 from cache.durable.store import SHARD_COUNT, Store
 from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_id
 from cache.errors import ConfigError, require
-from cache.exits.async_members import async_members
 from cache.forks import watch
 from cache.interface import Cache
 from cache.sync import SyncCache
@@ -361,8 +360,6 @@ class App:
             await member.start()
             if isinstance(self._location, OnCluster) and self._location.link is not None:
                 self._location.link.own_board = self._board(self.report)
-            if worker and not loop_thread().is_current:
-                async_members().add_app(self)
         except BaseException:
             self._discard_member()
             raise
@@ -376,10 +373,6 @@ class App:
             finally:
                 if self._caller.member is member:
                     self._discard_member()
-
-    def _hurry(self) -> None:
-        if (member := self._caller.member) is not None:
-            member.hurry()
 
     def _discard_member(self) -> None:
         self._is_open, self._caller.member = False, None

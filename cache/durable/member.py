@@ -84,7 +84,7 @@ class Member:
         self.loop = asyncio.get_running_loop()
         self.clock = environment.clock
         self.rng = environment.seed(f"durable/{name}")
-        self._is_leaving = self._is_hurried = False
+        self._is_leaving = False
         self._scope = Scope(name)
         self._workplace = Workplace(
             member=name,
@@ -167,11 +167,6 @@ class Member:
         finally:
             await self.abort()
 
-    def hurry(self) -> None:
-        """End the wait of `close` for running tasks, as if `leave_timeout` had passed."""
-        self._is_hurried = True
-        self._idle.set()
-
     async def _leave(self) -> None:
         self._is_leaving, self._workplace.bodies.limit = True, 0
         self.store.leave()
@@ -179,7 +174,7 @@ class Member:
             owner.schedules.stop()
         with suppress(TimeoutError):
             async with time_limit(self.config.leave_timeout):
-                while not (self._is_hurried or self._is_idle()):
+                while not self._is_idle():
                     self._idle.clear()
                     self._workplace.attention.set()
                     await self._idle.wait()

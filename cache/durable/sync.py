@@ -12,13 +12,12 @@ from cache.background import IS_INSPECTED, check_may_wait, loop_thread, submit, 
 from cache.cluster.opened import ClusterCache
 from cache.durable.app import App
 from cache.durable.config import Duration, seconds
+from cache.durable.ending import close_at_sigterm, is_child, is_pool_child
 from cache.durable.errors import UsageError
 from cache.durable.locations import InMemory, OnCluster
 from cache.durable.reports import RunStatus
 from cache.durable.tasks import BaseTask, Run
 from cache.errors import ClosedError, WrongLoopError
-from cache.exits.children import child_utilities, is_pool_child
-from cache.exits.sigterm import call_at_sigterm
 from cache.forks import watch
 from cache.threads import late_lock
 
@@ -94,12 +93,11 @@ class SyncApp:
             raise ClosedError("this process is exiting")
         location = self.app._location
         lender = location.source if isinstance(location, OnCluster) else None
-        may_join = self._is_worker or isinstance(lender, ClusterCache)
-        is_member = lender is not None and may_join
-        call_at_sigterm(thread.exit_early, is_member=is_member, is_worker=self._is_worker)
-        loop = thread.loop_for_member() if is_member else thread.loop()
+        loop = thread.loop()
         is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
         is_worker = is_worker and (is_requested or not self._only_submits())
+        if is_worker:
+            close_at_sigterm()
         try:
             wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
         except BaseException:  # After Ctrl-C, the exit must wait for a member that drains.
@@ -117,7 +115,7 @@ class SyncApp:
     def _only_submits(self) -> bool:
         """Return whether this process is a helper, which may be a daemon and may be ended at any time."""
         if self.app._inherited is not None:
-            return child_utilities() is not None
+            return is_child()
         # No other process could execute the runs in this one's memory.
         return is_pool_child() and not isinstance(self.app._location, InMemory)
 

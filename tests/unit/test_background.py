@@ -10,19 +10,14 @@ import threading
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from types import FrameType, SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
-from cache import SyncCache
 from cache.background import LoopThread, _Start
-from cache.clock import FrozenClock
 from cache.durable import App, SyncApp
 from cache.errors import ConfigError, WrongLoopError
-from cache.exits.deadline import STEP_TIMEOUT, ExitDeadline
-from cache.testing import TestCluster, run_cluster
 
 
 def test_eventlet_is_rejected_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,36 +74,6 @@ def test_the_loop_starts_where_uwsgi_forks_no_more(
     thread.stop()
 
     assert loop.is_closed()
-
-
-@pytest.mark.parametrize(
-    ("options", "cores", "version", "named"),
-    [
-        ({"skip-atexit-teardown": True}, 1, (2, 0, 31, 0, b""), "`skip-atexit-teardown`"),
-        ({"gevent": b"100"}, 100, (2, 0, 31, 0, b""), "`gevent`"),
-        ({"threads": b"4"}, 4, (2, 0, 24, 0, b""), "before 2.0.25"),
-    ],
-)
-def test_a_member_rejects_settings_with_which_uwsgi_skips_atexit(
-    options: dict[str, object],
-    cores: int,
-    version: tuple[object, ...],
-    named: str,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    module = SimpleNamespace(has_threads=1, opt=options, cores=cores, version_info=version)
-    monkeypatch.setitem(sys.modules, "uwsgi", module)
-
-    with pytest.raises(ConfigError, match=named):
-        SyncCache.open("cluster://127.0.0.1:0/shop")
-
-
-def test_an_app_without_a_cluster_accepts_those_settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    pretend_uwsgi(monkeypatch, threads=1, master=os.getppid(), worker=1, processes=2)
-    sys.modules["uwsgi"].__dict__["opt"] = {"skip-atexit-teardown": True}
-
-    with SyncApp(App("local://")) as jobs:
-        assert jobs.app._running_loop() is not None
 
 
 def test_a_call_of_a_running_app_takes_no_lock() -> None:
@@ -343,69 +308,12 @@ def test_the_first_calls_of_two_threads_share_one_loop() -> None:
     assert (ended.stdout, ended.stderr) == ("1\n", "")
 
 
-SLOW_DUMP = """
-import sys
-from cache import SyncCache
-from cache.clock import FrozenClock
-from cache.cluster.dumps import writing
-from cache.exits import deadline
-
-clock = deadline.SystemClock = FrozenClock()
-append = writing.append
-writing.append = lambda *args: (clock.advance(2), append(*args))
-# This omits the grace after a pause, which the jumps of the clock would trigger.
-deadline.ExitDeadline.next_wait = lambda self: min(1e-6, self.seconds_left())
-
-shop = SyncCache.open(sys.argv[1])
-print(len(shop.get_many(range(1000))))
-shop.set_many(dict.fromkeys(range(1000), 1))
-"""
-"""Prints the number of entries that its last run has left. Each block of its dump takes two seconds."""
-
-
-@pytest.mark.slow
-@pytest.mark.sockets
-def test_the_exit_waits_for_a_dump_that_keeps_growing(tmp_path: Path) -> None:
-    url = f"cluster://127.0.0.1:0/shop?partitions=128&dump_dir={tmp_path}"
-    command = [sys.executable, "-c", SLOW_DUMP, url]
-
-    counts = [int(subprocess.check_output(command, timeout=120)) for _ in range(2)]
-
-    assert [0, 1000] == counts
-
-
-def test_the_exit_waits_for_a_long_leave_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cache.exits.deadline.SystemClock", FrozenClock())
-    monkeypatch.setattr(ExitDeadline, "_postponed_to", 0.0)
-    deadline = ExitDeadline()
-
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.remove_member(0)
-
-    run_cluster(scenario, size=2, partition_count=1, leave_timeout=100)
-
-    assert 100 + STEP_TIMEOUT == deadline.seconds_left()
-
-
-def test_a_pause_does_not_end_the_wait_of_an_exit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cache.exits.deadline.SystemClock", clock := FrozenClock())
-    monkeypatch.setattr(ExitDeadline, "_postponed_to", 0.0)
-    deadline = ExitDeadline()
-
-    clock.advance(100)
-    while seconds := deadline.next_wait():
-        clock.advance(seconds)
-
-    assert 100 + STEP_TIMEOUT == clock.monotonic()
-
-
-def test_the_exit_gives_up_on_a_close_without_progress(
+def test_the_exit_gives_up_on_a_close_after_its_leave_timeout(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("cache.exits.deadline.EXIT_TIMEOUT", 0.01)
-    monkeypatch.setattr("cache.exits.deadline.ExitDeadline._postponed_to", 0.0)
+    monkeypatch.setattr("cache.background.EXIT_MARGIN", 0.0)
     monkeypatch.setattr("cache.background.STOP_MARGIN", 60.0)
-    thread, hanging = LoopThread(), Mock(close=asyncio.Event().wait)
+    thread, hanging = LoopThread(), Mock(close=asyncio.Event().wait, config=Mock(leave_timeout=0.01))
     thread.loop()
     thread.adopt(hanging)
 
