@@ -24,6 +24,7 @@ from types import FrameType, ModuleType
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
+from cache.asyncio_cleanup import time_limit
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
 from cache.forks import watch
 from cache.logs import GuardedLogger
@@ -352,7 +353,7 @@ def _wait_until_closed(
 async def _close_all(closables: Sequence[Closable]) -> None:
     seconds = _patience(closables)
     try:
-        async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
+        async with time_limit(seconds), asyncio.TaskGroup() as group:
             for closable in closables:
                 group.create_task(_close(closable))
     except TimeoutError:

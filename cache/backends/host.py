@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import math
 import time
 from dataclasses import replace
 from functools import partial
@@ -70,6 +71,11 @@ class Host:
         """The ports, from the first call on, if the settings have any."""
         self._node: HostNode | None = None
         self._is_set_up = config.setup is None
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it refuses calls."""
+        return self.backend.is_closed
 
     @property
     def node(self) -> HostNode:
@@ -194,10 +200,15 @@ def _check(config: ClusterConfig) -> None:
 
 
 def _upgrade(config: ClusterConfig, files: Files, is_first: bool) -> list[Path]:
-    """Take over what the workers of an older release have left. Only a store's first process does this."""
+    """Take over from workers of an older release, or with `peers`. A store's first process does this."""
     upgrades = importlib.import_module("cache.upgrades.first_start")  # It lies above this layer.
     siblings: Any = config.discovery  # Any: see `Host`
     directory, kept = siblings.directory, config.dump_dir or config.data_dir
+    of_member = Place.of(siblings.app, directory, kept, math.inf).of_member()
+    if any(home.exists() for home in of_member.homes()):
+        from cache.cluster.hosting.files import MemberFiles
+
+        MemberFiles(of_member).yield_to_one_host()
     imported: list[Path] = upgrades.take_over(
         files,
         siblings.app,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -47,15 +46,11 @@ class Target:
         """Return the addresses to try now, and the secret."""
         if self.app is None:
             return [self.at], self.secret
-        from cache.cluster.discovery.register import Register
-        from cache.cluster.discovery.siblings import Siblings
+        from cache.cluster.hosting.files import MemberFiles
 
-        register, secret = Register(Siblings(self.app, self.directory).folder()), self.secret
-        found: list[str] = [entry.address for entry in register.entries() if entry.has_joined]
-        if found and secret is None:
-            with suppress(OSError):  # The last worker removes the secret.
-                secret = register.secret()
-        return found, secret
+        files = MemberFiles(self._place(self.app).of_member())
+        card = files.card() if files.is_running() else None
+        return [card.local] if card and card.local else [], self.secret
 
     def has_store(self) -> bool:
         """Return whether the application has a store on this host."""

@@ -14,6 +14,8 @@ from typing import Any, Final
 from cache.cli.inspecting import describe_receipt
 from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, USAGE, fail, say
 from cache.cluster import ClusterConfig, Node
+from cache.cluster.hosting.post import Post
+from cache.cluster.hosting.settings import runs_apart
 from cache.cluster.scope import Scope
 from cache.errors import ClosedError
 from cache.logs import GuardedLogger
@@ -28,10 +30,14 @@ class NodeProcess:
     """Runs one node until a signal or a drain request stops it.
 
     Args:
+        has_workers: whether the settings are an application's, whose workers on this host use the member.
         stop_at_eof: stop when standard input closes, so that the node does not outlive its parent.
     """
 
-    def __init__(self, config: ClusterConfig, *, as_json: bool, stop_at_eof: bool) -> None:
+    def __init__(
+        self, config: ClusterConfig, *, has_workers: bool, as_json: bool, stop_at_eof: bool
+    ) -> None:
+        self._post = Post(config) if has_workers and runs_apart(config) else None
         self._config = config
         self._as_json = as_json
         self._stop_at_eof = stop_at_eof
@@ -43,7 +49,8 @@ class NodeProcess:
             return runner.run(self._main())
 
     async def _main(self) -> int:
-        node = Node(self._config)
+        post = self._post
+        node = Node(self._config) if post is None else await post.make_node()
         scope = Scope("process")
         self._watch_signals(node, scope)
         try:
@@ -54,8 +61,13 @@ class NodeProcess:
                     "node.no_memory_limit: this member grows until the system kills it, unless entries"
                     " expire; pass --memory, such as half of the container's limit"
                 )
+            if post is not None:
+                post.tell_serving(node)
+                scope.spawn(post.keep_files(), name="files")
             self._report_ready(node)
             await node.wait_closed()
+            if post is not None and not self._stopping:
+                post.tell(state="drained")
             receipt = asdict(await node.drain())  # Returns the result of the finished drain.
         except ClosedError:
             if not self._stopping:
@@ -74,7 +86,7 @@ class NodeProcess:
         def stop_once() -> None:
             if not self._stopping:
                 self._stopping = True
-                scope.spawn(node.close(), name="close")
+                scope.spawn(self._post.close(node) if self._post else node.close(), name="close")
 
         def stop() -> None:
             nonlocal is_signalled

@@ -227,6 +227,8 @@ def node(
 ) -> None:
     """Run a member until SIGTERM or SIGINT, then migrate its data and leave.
 
+    With the URL of an application, and without --bind, it is the member of that application's workers.
+
     Prints one line when the member is ready. Exits with 0 if all data was migrated, else with 1.
     A second signal stops the process at once (130). A signal that interrupts the start also gives 130.
     """
@@ -236,8 +238,11 @@ def node(
     logs_json = log_format == "json"
     start_log(log_level, as_json=logs_json)
     try:
+        has_workers = bool(url) and settings["bind"] is None
         config = _config(url or f"cluster://{DEFAULT_AT}/default", settings, map_ttls)
-        process = NodeProcess(config, as_json=as_json or logs_json, stop_at_eof=stop_at_eof)
+        process = NodeProcess(
+            config, has_workers=has_workers, as_json=as_json or logs_json, stop_at_eof=stop_at_eof
+        )
         code = process.run(loop_name)
     except (CacheError, OSError) as error:
         code = exit_code(error)

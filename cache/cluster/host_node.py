@@ -2,36 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
 import socket
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from cache.cluster.config import ClusterConfig
-from cache.cluster.feed import COUNT_MAX
+from cache.cluster.facade import NodeFacade
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
 from cache.durations import DEFAULT
-from cache.entries import Processor
-from cache.errors import ClosedError, ConfigError, WrongLoopError
-from cache.features.drivers import drive, sleep
+from cache.errors import ConfigError
+from cache.features.drivers import drive
 from cache.features.maps import SharedMap
 from cache.keys import Ttl
 from cache.serializers import Serializer
 from cache.store.folder import Life
 from cache.store.header import LIFE
 from cache.store.stating import AT, ReadSettings
-from cache.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.backends.host import Host
     from cache.cluster.admission.requests import JoinRequest
-    from cache.cluster.cluster_events import ClusterEvents
-    from cache.cluster.consistent.consistent import Consistent
     from cache.cluster.consistent.host_log import HostLog
     from cache.cluster.inspection import NodeStats
-    from cache.cluster.leaving import DrainReceipt
     from cache.cluster.membership.members import Member
     from cache.cluster.monitoring.observer import Observer
     from cache.cluster.placement.table import Table
@@ -39,26 +29,13 @@ if TYPE_CHECKING:
 
 # ruff: noqa: PLC0415  (most programs want only maps, and need none of a cluster's modules)
 
-CLOSED_POLL_INTERVAL: Final = 0.1
 
-
-class HostNode:
+class HostNode(NodeFacade["HostLog"]):
     """The maps, topics and consistent structures of one host. Use it as a `Node`."""
 
     def __init__(self, host: Host) -> None:
+        super().__init__(host)
         self._host = host
-        self.config: ClusterConfig = host.config
-        topics = host.map(host.app)
-        self.topic, self.topics, self.topic_counts = (
-            topics.topic,
-            topics.topics,
-            topics.topic_counts,
-        )
-        self._logs: dict[tuple[int, asyncio.AbstractEventLoop], HostLog] = {}
-        """By process and loop. Those of a parent stay referenced, or asyncio would report their tasks."""
-        self._readers: WeakKeyDictionary[ClusterEvents, asyncio.AbstractEventLoop] = (
-            WeakKeyDictionary()
-        )
 
     def __repr__(self) -> str:
         return f"<Node of {self._host.app} on one host{' closed' * self._host.backend.is_closed}>"
@@ -100,36 +77,6 @@ class HostNode:
         assert backend.store.files.life is not None, "a host's store has files"
         return backend.store.files.life
 
-    def _require_open(self) -> None:
-        if self._host.backend.is_closed:
-            raise ClosedError(f"{self!r}: create a new one")
-
-    # -- start and stop ----------------------------------------------------------------------
-
-    async def __aenter__(self) -> Self:
-        await self.start()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    async def start(self) -> None:
-        """Open the store now instead of at the first call."""
-        await self._host.start()
-
-    async def close(self) -> None:
-        """Flush queued writes, and leave the store. Idempotent."""
-        await self._host.close()
-
-    async def drain(self) -> DrainReceipt:
-        """Close. Nothing has to move, because entries and queued writes stay in the store."""
-        from cache.cluster.leaving import DrainReceipt
-
-        began_at = self._host.backend.monotonic()
-        await self.close()
-        seconds = self._host.backend.monotonic() - began_at
-        return DrainReceipt(complete=True, partitions=0, keys=0, seconds=seconds, remaining=0)
-
     async def abort(self) -> None:
         """Close, and leave queued writes to the other processes. Idempotent."""
         try:
@@ -138,22 +85,6 @@ class HostNode:
             await self._host.backend.close()
         finally:
             await self.close()
-
-    async def wait_closed(self) -> None:
-        """Return when the node has closed."""
-        while not self._host.backend.is_closed:
-            await sleep(CLOSED_POLL_INTERVAL)
-
-    async def release(self) -> None:
-        """End what this node has begun. The host calls this when it closes."""
-        for reader, loop in list(self._readers.items()):
-            with suppress(RuntimeError):  # The loop is closed.
-                loop.call_soon_threadsafe(reader.end, ClosedError("the node was closed"))
-        for key, log in self._own_logs().items():
-            self._logs.pop(key, None)
-            await log.close()
-
-    # -- use ---------------------------------------------------------------------------------
 
     def map(
         self,
@@ -167,41 +98,13 @@ class HostNode:
         self._require_open()
         return self._host.map(name, ttl=ttl, serializer=serializer)
 
-    def register_processor(self, name: str, function: Processor) -> None:
-        """Let `execute` in this process run `function`."""
-        self._host.processors.register(name, function)
+    def _new_groups(self) -> HostLog:
+        from cache.cluster.consistent.host_log import HostLog
 
-    @property
-    def consistent(self) -> Consistent:
-        """The structures in the host's shared log. Their handles belong to the running event loop.
-
-        Raises:
-            ClosedError: the node was closed.
-            WrongLoopError: no event loop has used them, and none runs in this thread.
-        """
-        self._require_open()
-        logs = self._own_logs()
-        for key in [key for key, log in logs.items() if log.has_ended]:
-            self._logs.pop(key, None)
-            logs.pop(key).stop()
-        if (loop := running_loop()) is None:
-            if not logs:
-                raise WrongLoopError(
-                    "node.consistent needs an event loop; use it in a coroutine, or use"
-                    " SyncCache.consistent_lock"
-                )
-            return next(iter(logs.values())).consistent
-        if (log := logs.get((os.getpid(), loop))) is None:
-            from cache.cluster.consistent.host_log import HostLog
-
-            self._life()  # It makes the folder, and refuses to run beside members with `peers`.
-            place = self._host.backend.store.place
-            assert place is not None, "a host's store has files"
-            log = self._logs[os.getpid(), loop] = HostLog(self.config, place.meeting.parent)
-        return log.consistent
-
-    def _own_logs(self) -> dict[tuple[int, asyncio.AbstractEventLoop], HostLog]:
-        return {key: log for key, log in self._logs.copy().items() if key[0] == os.getpid()}
+        self._life()  # It makes the folder, and refuses to run beside members with `peers`.
+        place = self._host.backend.store.place
+        assert place is not None, "a host's store has files"
+        return HostLog(self.config, place.meeting.parent)
 
     # -- the host as a cluster of one member ---------------------------------------------------
 
@@ -221,16 +124,6 @@ class HostNode:
                 replica_count=1,
             )
         ]
-
-    def events(self, *, queue_max: int = COUNT_MAX) -> ClusterEvents:
-        """Return an iterator that only ends when the node closes, because no member joins or leaves."""
-        from cache.cluster.cluster_events import ClusterEvents
-
-        self._require_open()
-        reader = ClusterEvents(queue_max)
-        if (loop := running_loop()) is not None:
-            self._readers[reader] = loop
-        return reader
 
     async def pending(self) -> list[JoinRequest]:
         """Raise `ConfigError`, because nobody asks to join."""

@@ -20,9 +20,11 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment, member_name, store_of
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.host_node import HostNode
+from cache.cluster.hosting.worker import Worker
 from cache.cluster.ids import Address, MemberId, new_member_id, parse_address, reachable
 from cache.cluster.inspection import NodeStats
 from cache.cluster.leaving import DrainReceipt, leave
@@ -86,9 +88,9 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
     """
 
     def __new__(cls, config: ClusterConfig | None = None, **options: object) -> Self:
-        """Return a `HostNode` instead for siblings without `peers`."""
-        if config is not None and config.is_one_host and not any(options.values()):
-            return cast("Self", Host(config).node)
+        """Return a `HostNode` or a `WorkerNode` instead for siblings, whose entries stay on their host."""
+        if config and isinstance(config.discovery, Siblings) and not any(options.values()):
+            return cast("Self", (Host if config.is_one_host else Worker)(config).node)
         return super().__new__(cls)
 
     def __init__(

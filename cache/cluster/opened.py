@@ -1,4 +1,4 @@
-"""`ClusterCache` and its base class: a cluster map that starts its own node on first use.
+"""`ClusterCache`: a cluster map that starts a private node in this process, on first use.
 
 While the cache is open, the map's bound methods replace its own, so forwarding costs nothing. They are
 removed when the node stops, and the next call opens the cache again. That happens in a forked child, and when
@@ -8,28 +8,19 @@ removed when the node stops, and the next call opens the cache again. That happe
 from __future__ import annotations
 
 import asyncio
-import errno
-import math
 import os
-from abc import abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import suppress
 from functools import wraps
-from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar, cast
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, ClassVar, Final, Self, TypeVar, cast
+from weakref import WeakSet
 
-import msgpack
-
-from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved, time_limit
+from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved
 from cache.backends.host import HostCache
-from cache.background import loop_thread, register_async_member
-from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.deferred import DeferredLock, DeferredStream, DeferredTopic
-from cache.cluster.discovery.hosts import settings_of_entry_point, with_process_tag
-from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
-from cache.cluster.ids import format_address, parse_address
+from cache.cluster.hosting.settings import runs_apart
+from cache.cluster.hosting.worker import WorkerCache
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import NearCache
@@ -37,10 +28,7 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.entries import Processor
-from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
-from cache.exits.async_members import async_members
-from cache.exits.children import is_pool_child
-from cache.exits.gunicorn import repeat_missed_sigterm
+from cache.errors import ClosedError, NoQuorumError
 from cache.features.processors import Processors
 from cache.features.topics.plain import TopicCounts, check_topic
 from cache.forks import watch
@@ -75,58 +63,20 @@ BOUND: Final = (
 )
 """Methods that the map's bound methods replace while the cache is open."""
 
-MEET_INTERVAL: Final = 0.05
-"""Seconds between two checks for the member that has the configured port."""
-
-FREE_PORT_INTERVAL: Final = 0.5
-"""Seconds between two starts while `port_range` is full. In a reload, old workers soon free ports."""
-
 NOTHING: Final = CacheStats(
     hits=0, misses=0, sets=0, deletes=0, evictions=0, expired=0, entries=0, bytes=0
 )
 
 
-class ClusterHandle(Protocol):
-    """Access to a cluster: a node or a client."""
-
-    def map(
-        self,
-        name: str,
-        *,
-        ttl: Ttl,
-        serializer: Serializer | None,
-        near_cache: NearCache | None,
-    ) -> DistributedMap[Any]:  # Any: values of the map
-        """Return a handle of a map."""
-        ...
-
-    async def close(self) -> None:
-        """Shut down gracefully."""
-        ...
-
-    async def abort(self) -> None:
-        """Stop at once."""
-        ...
-
-    async def wait_closed(self) -> None:
-        """Wait until the node or client has closed."""
-        ...
-
-
-L = TypeVar("L", bound=ClusterHandle)
-
-
-class _Instance(Generic[L]):
-    """One node or client of a cache, from its start until it stops or its event loop ends."""
+class _Instance:
+    """One node of a cache, from its start until it stops or its event loop ends."""
 
     def __init__(self, name: str) -> None:
         self.loop = asyncio.get_running_loop()
         self.started_at = self.loop.time()
         self.guard = LoopGuard(name)
         self.scope = Scope(f"cache.{name}")
-        self.starting: L | None = None
-        """The node that was started last. It may hold entries before it becomes `link`."""
-        self.link: L | None = None
+        self.node: Node | None = None
         self.ready: asyncio.Future[DistributedMap[Any]] = self.loop.create_future()  # Any: of V
         self.ready.add_done_callback(mark_retrieved)  # Every caller may have been cancelled.
         self.waiters = FutureWaiters(self.ready)
@@ -136,7 +86,7 @@ def _after_opening(method: F) -> F:
     """Return a method that opens the cache, and passes all arguments to the map's method of that name."""
 
     @wraps(method, updated=())  # The result must not be marked as abstract.
-    async def call(self: OpenedCache[Any, Any], /, *args: object, **kwargs: object) -> object:
+    async def call(self: ClusterCache[Any], /, *args: object, **kwargs: object) -> object:
         return await getattr(await self._open_for_call(), method.__name__)(*args, **kwargs)
 
     return cast(F, call)  # The map is a `Cache`, so its method has this signature.
@@ -147,7 +97,7 @@ def _iterating(method: F) -> F:
 
     @wraps(method, updated=())
     async def call(
-        self: OpenedCache[Any, Any], /, *args: object, **kwargs: object
+        self: ClusterCache[Any], /, *args: object, **kwargs: object
     ) -> AsyncIterator[object]:
         async for item in getattr(await self._open_for_call(), method.__name__)(*args, **kwargs):
             yield item
@@ -155,71 +105,82 @@ def _iterating(method: F) -> F:
     return cast(F, call)
 
 
-class OpenedCache(ConnectedCache[V], Generic[V, L]):
-    """A cluster map with its own node or client, opened by the first awaited call or by `async with`.
+class ClusterCache(ConnectedCache[V]):
+    """A map of a cluster. `cache.open` returns it for a `cluster://` URL.
 
-    The cache is bound to the event loop of that call. Calls from another thread's loop raise
-    `WrongLoopError`; see `cache.SyncCache`. If `asyncio.run` ends without `close`, the node dumps its entries
-    instead of migrating them. The next loop starts a new node, and so does a forked child. If you run a loop
-    with `run_until_complete`, close the cache on that loop, or calls from the next one raise that error, too.
+    Siblings, and processes with a fixed port, share the member of their host. They get a subclass that works
+    from any thread, event loop or forked child.
+
+    With port 0, the cache starts a private node at the first awaited call, and is bound to that event loop.
+    Calls from another thread's loop raise `WrongLoopError`; see `cache.SyncCache`. The node closes when
+    `asyncio.run` ends. The next loop starts a new one, and so does a forked child, which joins its parent.
 
     Args:
+        config: the node's settings.
         name: the map's name, the same in all processes.
         ttl: default time to live.
         serializer: converts values to bytes, see `Node.map`.
         near_cache: settings for caching entries that other members own, see `NearCache`.
+        environment: provides the clock, randomness and network of a private node; the real ones by default.
     """
 
-    config: ClusterConfig
+    is_member = True
 
     copies_values = True
     """Whether each read returns a new object."""
 
     # The process has one registry, because backends open their caches from a URL alone.
-    _members: ClassVar[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[ClusterCache[Any]]]] = (
-        WeakKeyDictionary()
-    )
+    _members: ClassVar[WeakSet[ClusterCache[Any]]] = WeakSet()
+
+    def __new__(cls, config: ClusterConfig, *args: Any, **options: Any) -> Self:
+        """Return a `HostCache` or a `WorkerCache` instead if the processes of this host share a store."""
+        # Any: as `__init__`.
+        if options.pop("environment", None) is None:
+            if config.is_one_host:
+                return cast("Self", HostCache(config, *args, **options))
+            if runs_apart(config):
+                return cast("Self", WorkerCache(config, *args, **options))
+        return super().__new__(cls)
 
     def __init__(
         self,
+        config: ClusterConfig,
         name: str,
         *,
         ttl: Ttl = DEFAULT,
         serializer: Serializer | None = None,
         near_cache: NearCache | None = None,
+        environment: Environment | None = None,
     ) -> None:
+        self.config = config
+        self._environment = environment
         self.name = name
         self._default_ttl = ttl
         self._serializer = serializer
         self._near_cache = near_cache
         self._processors = Processors()
-        self._instance: _Instance[L] | None = None
+        self._instance: _Instance | None = None
         self._open_map: DistributedMap[V] | None = None
         self._closed = False
         # A forked child keeps the inherited state, because asyncio would report its destroyed tasks.
-        self._parents: list[_Instance[L]] = []
-        self._is_child = False
+        self._parents: list[_Instance] = []
         self._ended_loop_count = 0
         self._ended_loop: asyncio.AbstractEventLoop | None = None
         """The last loop that has closed its asynchronous generators. No instance may start on it."""
         self._watchers: dict[asyncio.AbstractEventLoop, AsyncGenerator[None]] = {}
         """The generators of `_end_with`. A loop refers to them only weakly."""
-        watch(self, OpenedCache._in_child)
+        watch(self, ClusterCache._in_child)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "not open" if self._open_map is None else "open"
-        return f"<{type(self).__name__} {self.name!r} at {self._where()} {state}>"
+        return f"<ClusterCache {self.name!r} at {self._where()} {state}>"
 
     def _needs_types(self) -> bool:
         return self._serializer is None
 
-    @abstractmethod
     def _where(self) -> str:
-        """Return the address to show in `repr`."""
-
-    @abstractmethod
-    async def _start(self) -> L:
-        """Start a node or client and return it."""
+        node = None if self._instance is None else self._instance.node
+        return self.config.bind if node is None else node.address
 
     def _as_read(self, value: object) -> object:
         codec = ValueCodec(self._serializer, self.name)
@@ -227,15 +188,16 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
 
     # -- opening and closing ---------------------------------------------------------------------
 
-    def _link(self) -> L:
-        """Return the running node or client.
+    @property
+    def node(self) -> Node:
+        """The running node.
 
         Raises:
             ClosedError: the cache is not open.
         """
-        if self._open_map is None or self._instance is None or self._instance.link is None:
+        if self._open_map is None or self._instance is None or self._instance.node is None:
             raise ClosedError(f"{self!r} is not open; open it, with `async with` or any call")
-        return self._instance.link
+        return self._instance.node
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
@@ -250,40 +212,37 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         return any(
             member.loop is loop
             and any(contact in member._contacts() for contact in self._contacts())
-            for member in self._members.get(loop, ())
+            for member in self._members
         )
 
     def _contacts(self) -> list[object]:
         """Return the discovery and the addresses by which this cache finds its cluster, or is found."""
         discovery = self.config.discovery
-        return [*self.config.peers, *([] if discovery is None else [discovery])]
+        own = [] if self._where().endswith(":0") else [self._where()]
+        return [*self.config.peers, *own, *([] if discovery is None else [discovery])]
 
     async def open(self) -> DistributedMap[V]:
-        """Start the node or client if necessary, and return the map. Concurrent callers share one start.
+        """Start the node if necessary, and return the map. Concurrent callers share one start.
 
         Raises:
             ClosedError: the cache was closed, or an operator drained its node.
             WrongLoopError: the cache runs on another thread's loop.
             JoinRefusedError, OSError: see `Node.start`. The next call tries again.
-            UnavailableError: see `ClusterClient.start`.
             ConfigError: see `Node.map`.
         """
         return await self._begin().waiters.result()
 
     async def _open_for_call(self) -> DistributedMap[V]:
-        """Open the cache. Calls wait for the quorum only in the first `operation_timeout` of a start."""
+        """Open the cache. Unlike `open`, calls do not wait with a start that takes long."""
         instance, timeout = self._begin(), self.config.operation_timeout
-        if (left := instance.started_at + timeout - instance.loop.time()) > 0:
+        ends_at = instance.started_at + timeout + self.config.join_timeout
+        if not instance.ready.done() and (left := ends_at - instance.loop.time()) > 0:
             await instance.waiters.wait(left)
-        while not instance.ready.done():
-            self._check_start(instance.starting)
-            await instance.waiters.wait(timeout)
+        if not instance.ready.done():
+            raise NoQuorumError(f"{self!r} is starting, and waits for other members; see its log")
         return instance.ready.result()
 
-    def _check_start(self, starting: L | None) -> None:
-        """Raise a `RejectedError` if the start may wait without a timeout."""
-
-    def _begin(self) -> _Instance[L]:
+    def _begin(self) -> _Instance:
         """Return the current instance; start one if there is none."""
         if self._closed:
             raise ClosedError(f"{self!r}: enter it again with `async with`, or open a new cache")
@@ -314,7 +273,7 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             self._closed, self._ended_loop = False, None
 
     async def _watch_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Arrange that no node or client outlives `loop`, which may be ending."""
+        """Arrange that no node outlives `loop`, which may be ending."""
         if loop not in self._watchers:
             self._watchers = {one: it for one, it in self._watchers.items() if not one.is_closed()}
             self._watchers[loop] = self._end_with(loop)
@@ -334,13 +293,14 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
                 await instance.scope.close()
                 self._give_up(instance)
 
-    async def _run_instance(self, instance: _Instance[L]) -> None:
+    async def _run_instance(self, instance: _Instance) -> None:
         # `asyncio.run` may have cancelled all tasks already, and would then never cancel this one.
         if any(task.cancelling() for task in asyncio.all_tasks()):
             await self._watch_loop(instance.loop)
         try:
-            link = instance.link = await self._start()
-            opened = link.map(
+            node = instance.node = self._new_node()
+            await node.start()
+            opened = node.map(
                 self.name,
                 ttl=self._default_ttl,
                 serializer=self._serializer,
@@ -349,27 +309,38 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         except Exception as error:  # noqa: BLE001  # The callers of `open` get it.
             self._end(instance)
             instance.ready.set_exception(error)
-            if instance.link is not None:
-                await instance.link.close()
+            if instance.node is not None:
+                await instance.node.close()
             return
         self._open_map = opened
         for name in BOUND:
             setattr(self, name, getattr(opened, name))
         instance.ready.set_result(opened)
         try:
-            await link.wait_closed()
+            await node.wait_closed()
         except asyncio.CancelledError:  # `finally` would also run if a child discards the task.
             self._count_ended_loop()
             try:
                 if not self._closed:
                     await self._watch_loop(instance.loop)
                 # The loop is ending, so the application's `close` may come too late.
-                await link.close()
+                await node.close()
             finally:
                 self._end(instance)
             raise
         self._closed = True  # A node that an operator drained must not restart either.
         self._end(instance)
+
+    def _new_node(self) -> Node:
+        config = self.config
+        if met := [one.node.address for one in self._parents if one.node is not None]:
+            name = config.name and f"{config.name}-{os.getpid()}"  # The parent has the name itself.
+            config = config.with_changes(peers=(*config.peers, *met), name=name)
+        node = Node(config, environment=self._environment)
+        for name, function in self._processors.functions.copy().items():
+            node.register_processor(name, function)
+        self._members.add(self)
+        return node
 
     def _count_ended_loop(self) -> None:
         """Warn when a second loop ends without `close`. One such loop is usual in a script."""
@@ -383,8 +354,8 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
                 self.name,
             )
 
-    def _end(self, instance: _Instance[L]) -> None:
-        """Detach a node or client that is stopping. The next call starts a new one."""
+    def _end(self, instance: _Instance) -> None:
+        """Detach a node that is stopping. The next call starts a new one."""
         if self._instance is not instance:
             return
         self._instance = self._open_map = None
@@ -392,7 +363,6 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             self.__dict__.pop(name, None)
 
     def _in_child(self) -> None:
-        self._is_child = True
         if self._instance is not None:
             self._parents.append(self._instance)
             self._end(self._instance)
@@ -411,26 +381,16 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
             return
         if not instance.loop.is_closed():
             with anyio_shield():
-                if (link := instance.link or instance.starting) is not None:
-                    await link.close()
+                if instance.node is not None:
+                    await instance.node.close()
                 await instance.scope.close()
         self._give_up(instance)
 
-    def _give_up(self, instance: _Instance[L]) -> None:
-        """Detach a node or client that may not have started, and fail the callers that wait for it."""
+    def _give_up(self, instance: _Instance) -> None:
+        """Detach a node that may not have started, and fail the callers that wait for it."""
         self._end(instance)
         if not instance.ready.done() and not instance.loop.is_closed():
             instance.ready.set_exception(ClosedError(f"{self!r}: closed while it started"))
-
-    # -- from other threads ----------------------------------------------------------------------
-
-    def read_here(self, key: Key, missing: object) -> object:
-        """Return the value of an owned key or a near cache entry, or else `missing`.
-
-        Any thread may call this. `MapAccess.read_here` explains why that is safe.
-        """
-        opened = self._open_map
-        return missing if opened is None else opened.read_here(key, missing)
 
     # -- operations before the map is open -----------------------------------------------------------
 
@@ -484,8 +444,10 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         return DeferredStream(make)
 
     def register_processor(self, name: str, function: Processor) -> None:
-        """Let `execute` run `function`. It runs on the key's owner, so every member must register it."""
+        """Let `execute` run `function`."""
         self._processors.register(name, function)
+        if self._instance is not None and self._instance.node is not None:
+            self._instance.node.register_processor(name, function)
 
     async def _clear_prefix(self, prefix: str) -> int:
         return await (await self._open_for_call())._clear_prefix(prefix)
@@ -495,73 +457,6 @@ class OpenedCache(ConnectedCache[V], Generic[V, L]):
         if self._open_map is None:
             return NOTHING
         return self._open_map.stats()
-
-
-class ClusterCache(OpenedCache[V, Node]):
-    """A cluster map that starts and owns its node.
-
-    See `OpenedCache` for when the node starts and stops. A forked child starts its own node, which joins the
-    parent's.
-
-    Several processes may have the same configured port, like the workers of a server. The first one listens
-    there. The others listen on free ports and join through it, and one of them takes the port over when the
-    first exits. They append their process id to the configured name, if there is one.
-
-    Args:
-        config: the node's settings.
-        name, ttl, serializer, near_cache: see `OpenedCache`.
-        environment: provides the clock, randomness and network; the real ones by default.
-    """
-
-    is_member = True
-
-    def __new__(
-        cls, config: ClusterConfig, *args: Any, **options: Any
-    ) -> Self:  # Any: as `__init__`
-        """Return a `HostCache` instead for siblings without `peers`."""
-        if config.is_one_host and options.get("environment") is None:
-            options.pop("environment", None)
-            return cast("Self", HostCache(config, *args, **options))
-        return super().__new__(cls)
-
-    def __init__(
-        self,
-        config: ClusterConfig,
-        name: str,
-        *,
-        ttl: Ttl = DEFAULT,
-        serializer: Serializer | None = None,
-        near_cache: NearCache | None = None,
-        environment: Environment | None = None,
-    ) -> None:
-        super().__init__(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
-        self.config = config
-        self._environment = environment
-        self._has_stores = bool(config.stores)
-        async_members()  # Register the exit handler now, so that it runs after the application's later ones.
-
-    def _where(self) -> str:
-        link = None if self._instance is None else self._instance.link
-        return self.config.bind if link is None else link.address
-
-    def _contacts(self) -> list[object]:
-        own = (self.config.bind, self._where())
-        return [*super()._contacts(), *(address for address in own if not address.endswith(":0"))]
-
-    @property
-    def node(self) -> Node:
-        """The running node.
-
-        Raises:
-            ClosedError: the cache is not open.
-        """
-        return self._link()
-
-    def register_processor(self, name: str, function: Processor) -> None:
-        """Let `execute` run `function`. It runs on the key's owner, so every member must register it."""
-        super().register_processor(name, function)
-        if self._instance is not None and self._instance.starting is not None:
-            self._instance.starting.register_processor(name, function)
 
     def topic(self, name: str, **options: Any) -> Any:  # Any: see `Cache.topic`
         """Return a topic of the cluster. Its first use opens the cache."""
@@ -582,159 +477,6 @@ class ClusterCache(OpenedCache[V, Node]):
         """Return the numbers of subscribers that this member knows of; none before the cache is open."""
         return TopicCounts({}, {}) if self._open_map is None else self.node.topic_counts()
 
-    async def _start(self) -> Node:
-        if self._environment is None and is_pool_child():
-            loop_thread().follow_parent()
-        config = self._config_here()
-        loop = asyncio.get_running_loop()
-        self._members.setdefault(loop, WeakSet()).add(self)
-        deadline = math.inf
-        while True:
-            try:
-                return await self._start_in_range(config)
-            except OSError as error:
-                if (
-                    error.errno != errno.EADDRINUSE
-                    or error.filename != config.bind
-                    or config.bind.endswith(":0")  # All of `port_range` is in use.
-                    or loop.time() >= deadline
-                ):
-                    raise
-                with suppress(UnavailableError):  # The process that has the port may be leaving.
-                    return await self._start_beside(config, error)
-            deadline = min(deadline, loop.time() + config.join_timeout)
-            await asyncio.sleep(MEET_INTERVAL)
-
-    async def _start_in_range(
-        self, config: ClusterConfig, host_member: ClusterConfig | None = None
-    ) -> Node:
-        """Start a node. If `port_range` is full, wait up to `leave_timeout` for one of its ports."""
-        loop, timeout, deadline = asyncio.get_running_loop(), config.leave_timeout, math.inf
-        while True:
-            node = Node(config, environment=self._environment, host_member=host_member)
-            try:
-                await self._start_node(node)
-                return node
-            except OSError as error:
-                is_full = error.errno == errno.EADDRINUSE and str(error.filename).endswith(":0")
-                if config.port_range is None or not is_full or loop.time() >= deadline:
-                    raise
-                if deadline == math.inf:
-                    deadline = loop.time() + timeout
-                    logger.warning("cache.awaits_port timeout=%g: %s", timeout, error.strerror)
-            await asyncio.sleep(FREE_PORT_INTERVAL)
-
-    def _check_start(self, starting: Node | None) -> None:
-        if starting is not None and starting._built is not None:
-            standing = starting._built.membership.standing()
-            if not (standing.has_quorum or standing.awaits_approval):
-                raise NoQuorumError(f"{self!r} is starting, and {standing.refusal}")
-
-    async def _start_node(self, node: Node) -> None:
-        if self._instance is not None:
-            self._instance.starting = node
-        for name, function in self._processors.functions.copy().items():
-            node.register_processor(name, function)
-        # This precedes the start, because others may migrate entries to the node during it.
-        if self._environment is None and node.config.data and not loop_thread().is_current:
-            node._on_release = register_async_member(self.close, node._dump_at_exit)
-        await node.start()
-        repeat_missed_sigterm()
-        node._scope.spawn_if_open(_compare_settings(node), name="compare_settings")
-
-    async def _start_beside(self, config: ClusterConfig, error: OSError) -> Node:
-        """Start a node beside the process that has the configured port, and wait to take the port over.
-
-        Raises:
-            OSError: that process is not a member of this cluster.
-        """
-        node = await self._start_in_range(settings_beside(config), settings_of_entry_point(config))
-        taken = node._address_of_port(config)
-        try:
-            async with time_limit(config.join_timeout):
-                while all(member.address != taken for member in node.members()):  # noqa: ASYNC110
-                    await asyncio.sleep(MEET_INTERVAL)
-        except BaseException as reason:
-            await node.close()  # Other members may have migrated entries to it.
-            if isinstance(reason, TimeoutError):
-                raise error from None
-            raise
-        _warn_without_dumps(config)
-        return node
-
-    def _config_here(self) -> ClusterConfig:
-        """Return the settings for this process."""
-        config = with_process_tag(self.config)
-        if not self._is_child:
-            return config
-        met = [instance.link.address for instance in self._parents if instance.link is not None]
-        if isinstance(config.discovery, Siblings):  # With siblings, `peers` lists hosts.
-            met = []
-        peers = tuple(dict.fromkeys((*config.peers, *met)))
-        return config.with_changes(peers=peers, name=_own_name(config))
-
 
 ClusterCache.register(HostCache)
-
-
-def _warn_without_dumps(config: ClusterConfig) -> None:
-    """Warn if data members that share a port have no folder for dumps, unless dumps are turned off."""
-    has_folder = config.dump_dir or config.data_dir or isinstance(config.discovery, Siblings)
-    if config.data and config.dump_lifetime is not None and not has_folder:
-        logger.warning(
-            "cache.no_dump_dir bind=%s: several workers share this address, and their entries are lost"
-            " if all members stop at once, as in a reload; write cluster://siblings/NAME, with peers="
-            " on several hosts, or set dump_dir, or dump_lifetime=none to accept the loss",
-            config.bind,
-        )
-
-
-async def _compare_settings(node: Node) -> None:
-    """Warn if the oldest other member has another memory limit or stores for other maps.
-
-    Only a key's owner evicts it and calls its store, so both settings hold only if all members have them.
-    """
-    own, timeout = node.config.limits.memory_bytes_max, node.config.operation_timeout
-    with suppress(CacheError):
-        other = next((m for m in node.members() if m.holds_data and m.id != node.id), None)
-        if other is None or not node.config.data:
-            return
-        reply = await node._rpc.call(other.address, Inspect("status"), timeout=timeout)
-        assert isinstance(reply, Inspected)
-        status = msgpack.unpackb(reply.result)
-        if own != (theirs := status.get("memory_bytes_max", own)):
-            logger.warning(
-                "cache.memory_limit_differs member=%s limit=%s other=%s other_limit=%s: the lower limit does"
-                " not hold; put the same limits.memory_bytes_max into every URL of this cluster",
-                node.id,
-                own,
-                other.id,
-                theirs,
-            )
-        stores = sorted(node.config.stores)
-        if stores != (other_stores := status.get("stores", stores)):
-            logger.warning(
-                "cache.stores_differ member=%s stores=%s other=%s other_stores=%s: a member without a map's"
-                " store neither reads nor writes the database; give every member the same stores",
-                node.id,
-                stores,
-                other.id,
-                other_stores,
-            )
-
-
-def _own_name(config: ClusterConfig) -> str | None:
-    """Return the configured name with the process id, because the first process has the name itself."""
-    own = f"-{os.getpid()}"
-    return None if config.name is None else f"{config.name.removesuffix(own)}{own}"
-
-
-def settings_beside(config: ClusterConfig) -> ClusterConfig:
-    """Return settings for a node on a free port that joins through the configured address."""
-    host, _ = parse_address(config.bind)
-    taken = config.advertise or config.bind
-    peers = tuple(dict.fromkeys((*config.peers, taken)))
-    advertise = config.advertise and format_address(parse_address(config.advertise)[0], 0)
-    return config.with_changes(
-        bind=format_address(host, 0), advertise=advertise, peers=peers, name=_own_name(config)
-    )
+ClusterCache.register(WorkerCache)

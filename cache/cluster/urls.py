@@ -142,6 +142,12 @@ def from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClusterCache[Any]:
 def _cache(config: ClusterConfig, name: str, of_map: Values) -> ClusterCache[Any]:
     if config.is_one_host:
         return cast("ClusterCache[Any]", HostCache(config, name, **of_map))
+    from cache.cluster.hosting.settings import runs_apart
+
+    if runs_apart(config):
+        from cache.cluster.hosting.worker import WorkerCache
+
+        return cast("ClusterCache[Any]", WorkerCache(config, name, **of_map))
     from cache.cluster.opened import ClusterCache
 
     return ClusterCache(config, name, **of_map)

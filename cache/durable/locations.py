@@ -15,12 +15,12 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import port_choices
 from cache.cluster.consistent.state.commands import BATCH_BYTES_MAX
 from cache.cluster.discovery.etcd import EtcdPeers
-from cache.cluster.discovery.hosts import settings_of_entry_point, source_for
+from cache.cluster.discovery.hosts import source_for
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
-from cache.cluster.ids import VISITOR_TAG, format_address
+from cache.cluster.ids import VISITOR_TAG, format_address, parse_address
 from cache.cluster.node import Node
-from cache.cluster.opened import ClusterCache, settings_beside
+from cache.cluster.opened import ClusterCache
 from cache.cluster.relay.link import MemberLink
 from cache.cluster.system import system_environment
 from cache.cluster.work_link import WorkLink
@@ -150,17 +150,29 @@ def _attach(
 
 
 def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
-    """Return the settings of a node that the app starts. It leaves the cache to others where it can."""
-    if not is_worker:
-        config = config.with_changes(tags={VISITOR_TAG: "yes"})
-    if isinstance(config.discovery, Siblings):
-        return config.with_changes(data=False, resp_bind=None, http_bind=None)
-    if is_worker:
+    """Return the settings of the app's own cache. One that only submits joins beside a fixed port."""
+    if is_worker or isinstance(config.discovery, Siblings):
         return config
-    visitor = config if config.bind.endswith(":0") else settings_beside(config)
-    return settings_of_entry_point(visitor).with_changes(
+
+    def on_free_port(address: str) -> str:
+        return format_address(parse_address(address)[0], 0)
+
+    fixed = () if config.bind.endswith(":0") else (config.advertise or config.bind,)
+    return config.with_changes(
+        bind=on_free_port(config.bind),
+        advertise=config.advertise and on_free_port(config.advertise),
+        peers=tuple(dict.fromkeys((*config.peers, *fixed))),
         name=VISITOR_NAME if config.admit == "ask" else None,
+        tags={VISITOR_TAG: "yes"},
         consistent=replace(config.consistent, votes=False),
+        data=False,
+        data_dir=None,
+        dump_lifetime=None,
+        port_range=None,
+        resp_bind=None,
+        http_bind=None,
+        setup=None,
+        stores={},
     )
 
 

@@ -16,7 +16,7 @@ import shutil
 import time
 from collections.abc import Callable, Container, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -80,6 +80,12 @@ class Place:
         is_kept = kept is not None and lifetime is not None
         return cls(meeting, Path(str(kept)) / app / "store" if is_kept else None, lifetime)
 
+    def of_member(self) -> Place:
+        """Return the place of the same application's store when it runs on several hosts."""
+        app, _, namespace = self.meeting.name.rpartition(".store")
+        meeting = self.meeting.with_name(f"{app}.store-cluster{namespace}")
+        return replace(self, meeting=meeting, kept=self.kept and self.kept.parent / "cluster/store")
+
     def accepts(self, home: Path) -> bool:
         """Return whether files in a folder meet these settings."""
         is_there = self.kept is None or self.kept.resolve() == home
@@ -89,6 +95,10 @@ class Place:
         """Return the folder that has the files now."""
         link = self.meeting / "kept"
         return link.resolve() if link.is_dir() else self.meeting.resolve()
+
+    def homes(self) -> set[Path]:
+        """Return the folders that can have files. A reboot removes the link to the kept one."""
+        return {self.home(), (self.kept or self.meeting).resolve()}
 
 
 class Life:

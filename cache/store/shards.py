@@ -112,7 +112,7 @@ def create_shards(life: Path) -> None:
 
 def has_queued_writes(life: Path) -> bool:
     """Return whether a file has a write for a database."""
-    for folder in life.glob("*.[0-9]*"):
+    for folder in life.glob("[0-9]*.[0-9]*"):
         with suppress(DamagedError, apsw.Error), closing(ShardFile(folder)) as file:
             if file.has_queued_writes():
                 return True
@@ -122,7 +122,7 @@ def has_queued_writes(life: Path) -> bool:
 def remove_entries(life: Path) -> bool:
     """Empty the maps of a store that nobody has open, and keep its records. Return False if that fails."""
     try:
-        for folder in life.glob("*.[0-9]*"):
+        for folder in life.glob("[0-9]*.[0-9]*"):
             with closing(ShardFile(folder)) as file:
                 file.connection.execute("delete from terms; delete from entries")
     except (DamagedError, apsw.Error):

@@ -72,12 +72,7 @@ def take_over(
     Raises:
         ConfigError: workers of the older engine are running.
     """
-    if count := running_workers(app, directory):
-        raise ConfigError(
-            f"{count} processes of cluster://siblings/{app} keep its entries in their own memory, because"
-            " they run cachegrid 0.1 or have peers=. Give this process the same URL and release, or stop"
-            " them first"
-        )
+    refuse_older_workers(app, directory)
     if not (paths := find_dumps(app, directory, kept)):
         return []
     if lifetime is not None:
@@ -87,6 +82,15 @@ def take_over(
     for path in paths:
         path.unlink(missing_ok=True)
     return []
+
+
+def refuse_older_workers(app: str, directory: Path | None) -> None:
+    """Raise `ConfigError` if workers of the older engine are running."""
+    if count := running_workers(app, directory):
+        raise ConfigError(
+            f"{count} processes of cluster://siblings/{app} keep its entries in their own memory, because"
+            " they run cachegrid 0.1. Give this process the same release, or stop them first"
+        )
 
 
 def _import(files: Files, paths: list[Path], lifetime: float) -> int:

@@ -313,7 +313,10 @@ def test_the_exit_gives_up_on_a_close_after_its_leave_timeout(
 ) -> None:
     monkeypatch.setattr("cache.background.EXIT_MARGIN", 0.0)
     monkeypatch.setattr("cache.background.STOP_MARGIN", 60.0)
-    thread, hanging = LoopThread(), Mock(close=asyncio.Event().wait, config=Mock(leave_timeout=0.01))
+    thread, hanging = (
+        LoopThread(),
+        Mock(close=asyncio.Event().wait, config=Mock(leave_timeout=0.01)),
+    )
     thread.loop()
     thread.adopt(hanging)
 

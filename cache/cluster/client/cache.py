@@ -1,28 +1,28 @@
-"""`ClientCache`: the cache behind `client://…`, which starts its own client on first use."""
+"""`ClientCache`: the cache behind `client://…`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any, Self
 
-from cache.cluster.client.client import ClusterClient, client_config
-from cache.cluster.environment import Environment
+from cache.cluster.client.client import ClusterClient
+from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import NearCache
-from cache.cluster.opened import OpenedCache
 from cache.durations import DEFAULT
-from cache.errors import ConfigError
+from cache.errors import ClosedError
+from cache.interface import ConnectedCache, V
 from cache.keys import Ttl
 from cache.serializers import Serializer
 
-V = TypeVar("V")
 
-
-class ClientCache(OpenedCache[V, ClusterClient]):
+class ClientCache(DistributedMap[V], ConnectedCache[V]):
     """A map of a cluster that this process uses without joining it.
 
+    It connects at its first call, and works from any thread, event loop or forked child.
+
     Args:
-        seeds, environment, settings: see `ClusterClient`.
-        name, ttl, serializer, near_cache: see `OpenedCache`.
+        seeds, settings: see `ClusterClient`.
+        name, ttl, serializer, near_cache: see `ClusterCache`.
 
     Raises:
         ConfigError: a setting is invalid or applies only to members.
@@ -36,33 +36,42 @@ class ClientCache(OpenedCache[V, ClusterClient]):
         ttl: Ttl = DEFAULT,
         serializer: Serializer | None = None,
         near_cache: NearCache | None = None,
-        environment: Environment | None = None,
         **settings: Any,  # Any: see `ClusterClient`
     ) -> None:
-        super().__init__(name, ttl=ttl, serializer=serializer, near_cache=near_cache)
-        self._seeds = tuple(seeds)
-        self._settings = settings
-        self._environment = environment
-        self.config = client_config(seeds, settings)
+        self._client = client = ClusterClient(seeds, **settings)
+        self.config = client.config
+        super().__init__(client.maps, name, ttl=ttl, serializer=serializer, near_cache=near_cache)
 
-    def _where(self) -> str:
-        return ", ".join(self._seeds) or repr(self.config.discovery)
+    def __repr__(self) -> str:
+        return f"<ClientCache {self.name!r} of {self._backend!r}{' closed' * self._is_closed}>"
 
-    def _lacks(self, feature: str) -> ConfigError:
-        return ConfigError(
-            f"a client:// cache has no {feature}; join as a lite member, with data=false in a cluster:// URL"
-        )
+    @property
+    def _is_closed(self) -> bool:
+        return self._client.backend.is_closed
+
+    @property
+    def loop(self) -> None:
+        """None, because the cache belongs to no event loop."""
 
     @property
     def client(self) -> ClusterClient:
         """The underlying client.
 
         Raises:
-            ClosedError: the cache is not open.
+            ClosedError: the cache was closed.
         """
-        return self._link()
+        if self._is_closed:
+            raise ClosedError(f"{self!r}: enter it again with `async with`, or open a new cache")
+        return self._client
 
-    async def _start(self) -> ClusterClient:
-        client = ClusterClient(self._seeds, environment=self._environment, **self._settings)
-        await client.start()
-        return client
+    async def open(self) -> Self:
+        """Connect now instead of at the first call, and return this cache. See `ClusterClient.start`."""
+        await self._client.backend.connect(self.config.join_timeout)
+        return self
+
+    def _reopen(self) -> None:
+        self._client.backend.reopen()
+
+    async def close(self) -> None:
+        """Close all connections. Idempotent."""
+        await self._client.backend.close()

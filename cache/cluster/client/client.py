@@ -71,7 +71,7 @@ class ClusterClient:
         # Any: the values of `SETTINGS`.
         self.config = client_config(seeds, settings)
         self.backend = ClientBackend(self.config, environment=environment)
-        self._maps = Maps(self.backend, self.config)
+        self.maps = Maps(self.backend, self.config)
         self._is_started = False
         self._closed = asyncio.Event()
 
@@ -130,7 +130,7 @@ class ClusterClient:
         # Any: the caller annotates the value type.
         self._require_open()
         return DistributedMap(
-            self._maps, name, ttl=ttl, serializer=serializer, near_cache=near_cache
+            self.maps, name, ttl=ttl, serializer=serializer, near_cache=near_cache
         )
 
     def member(self, address: str, *, timeout: float = CALL_TIMEOUT) -> RemoteMember:

@@ -13,13 +13,11 @@ and withdraws. It may use `enter` to let only one node at a time join or form a 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import Protocol, runtime_checkable
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import StreamPaths
 
 
 class Presence(ABC):
@@ -30,66 +28,9 @@ class Presence(ABC):
         """Whether `find` always returns the same addresses, so that one call is enough."""
         return False
 
-    @property
-    def stream_paths(self) -> StreamPaths | None:
-        """Unix sockets on which the members of this host also accept streams, or None."""
-        return None
-
     def route(self, address: Address) -> Address:
         """Return the address at which this node reaches an advertised one. Never raises."""
         return address
-
-    @property
-    def dump_folders(self) -> Sequence[Path]:
-        """Folders with the dumps of all processes of this application on this host, if it has any.
-
-        A member writes to the first, and loads from all. Available after `enter`.
-        """
-        return ()
-
-    @property
-    def host_member(self) -> ClusterConfig | None:
-        """Settings of the member that represents this host, or None. Available after `enter`.
-
-        One process at a time runs that member. It has a fixed port and name, so other hosts find this host
-        whichever of its processes are running.
-        """
-        return None
-
-    def running(self) -> dict[Address, int]:
-        """Return this host's running or paused members, each with the version of its last `record_table`."""
-        return {}
-
-    def rescan(self) -> bool:
-        """Update the result of `running`; return False if no file descriptor was free for that."""
-        return True
-
-    def record_table(self, version: int) -> None:  # noqa: B027  (optional)
-        """Called when the node begins to use a partition table. Must not raise."""
-
-    def mark_replaced(self, versions: Mapping[Address, int]) -> None:  # noqa: B027  (optional)
-        """Omit these paused members from every `find` on this host, until they resume. Must not raise.
-
-        Args:
-            versions: a part of the result of `running`.
-        """
-
-    def hold_starts(self, known: Collection[Address]) -> bool:
-        """Keep other processes of this host from starting until `withdraw`.
-
-        Returns:
-            False if it is too late: a process is starting, or has started and is not in `known`.
-        """
-        return True
-
-    @property
-    def log_folder(self) -> Path | None:
-        """Private folder for the log of consistent structures that the processes of this host share.
-
-        Unlike `dump_folders`, it depends on neither the network namespace nor the protocol version. It
-        therefore stays the same across a reboot and during a rolling upgrade.
-        """
-        return None
 
     @property
     def remembered_addresses(self) -> Mapping[str, list[str]]:
@@ -116,9 +57,6 @@ class Presence(ABC):
 
     async def announce(self) -> None:  # noqa: B027  (optional)
         """Called when the node is in the cluster, so that others may join through it."""
-
-    def announce_dump(self) -> None:  # noqa: B027  (optional)
-        """Called when the node has created a dump in the first of the `dump_folders`. Must not raise."""
 
     async def withdraw(self) -> None:  # noqa: B027  (optional)
         """Deregister the node. Called before it leaves, and whenever its start fails. Idempotent."""

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
-from cache.cluster.discovery.standbys import Standbys
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.names import Resolver, is_name
-from cache.errors import CacheError, ConfigError
+from cache.errors import CacheError
 from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
@@ -50,15 +47,12 @@ class StaticPeers(Discovery, Presence):
 
 
 class Finder:
-    """The peers of one node: `config.peers`, what `config.discovery` finds, and `standbys`."""
+    """The peers of one node: `config.peers`, and what `config.discovery` finds."""
 
     has_dns = False
     """Whether `find` looks up host names; see `Environment.has_dns`."""
 
-    def __init__(
-        self, config: ClusterConfig, metrics: Metrics, standbys: Standbys | None = None
-    ) -> None:
-        self._standbys = standbys
+    def __init__(self, config: ClusterConfig, metrics: Metrics) -> None:
         self._peers = config.peers
         discovery = config.discovery or StaticPeers()
         assert isinstance(discovery, Discovery), "ClusterConfig has checked it"
@@ -75,45 +69,7 @@ class Finder:
     def is_constant(self) -> bool:
         """Whether `find` always returns the same addresses. Valid after its first call."""
         has_names = any(map(is_name, (*self._peers, *self._found)))
-        return self._presence.is_constant and self._standbys is None and not has_names
-
-    @property
-    def stream_paths(self) -> StreamPaths | None:
-        """Unix sockets of the members on this host, or None."""
-        return self._presence.stream_paths
-
-    @property
-    def dump_folders(self) -> Sequence[Path]:
-        """See `Presence.dump_folders`."""
-        return self._presence.dump_folders
-
-    @property
-    def host_member(self) -> ClusterConfig | None:
-        """Settings of the member that represents this host, or None."""
-        return self._presence.host_member
-
-    def rescan(self) -> bool:
-        """Read the siblings' files again; return False if no file descriptor was free for that."""
-        try:
-            return self._presence.rescan()
-        except (OSError, ConfigError):
-            return True  # Waiting would not help.
-
-    def hold_starts(self, known: Collection[Address]) -> bool:
-        """Keep other processes of this host from starting; see `Presence.hold_starts`.
-
-        An error counts as False, because it must not prevent the dump.
-        """
-        try:
-            return self._presence.hold_starts(known)
-        except (OSError, ConfigError) as error:
-            logger.debug("discovery.starts_not_held presence=%r error=%r", self._presence, error)
-            return False
-
-    @property
-    def log_folder(self) -> Path | None:
-        """Folder for the consensus log that the processes of this host share, or None."""
-        return self._presence.log_folder
+        return self._presence.is_constant and not has_names
 
     async def enter(self, config: ClusterConfig) -> ClusterConfig:
         """Prepare the discovery. Return `config` with the settings that it provides."""
@@ -136,8 +92,7 @@ class Finder:
             self._found = tuple(await self._presence.find())
         else:
             await self._query()
-        standbys = () if self._standbys is None else self._standbys.find()
-        return list(dict.fromkeys((*self._peers, *self._found, *standbys, *self.contacts)))
+        return list(dict.fromkeys((*self._peers, *self._found, *self.contacts)))
 
     async def _query(self) -> None:
         try:
@@ -162,14 +117,8 @@ class Finder:
         """Notify the discovery that the node is in the cluster."""
         await self._presence.announce()
 
-    def announce_dump(self) -> None:
-        """Notify the discovery that the node has created a dump."""
-        self._presence.announce_dump()
-
     async def withdraw(self) -> None:
         """Deregister the node. Errors are only logged, because the shutdown must go on."""
-        if self._standbys is not None:
-            self._standbys.withdraw()
         try:
             await self._presence.withdraw()
         except Exception:  # An application's own class may raise anything.

@@ -1,16 +1,14 @@
 """Finds this host in `peers`, for an application that runs several processes on each of several hosts.
 
-All hosts have the same list, and each recognises itself by its own addresses. The entry gives the address at
-which one process at a time runs the host member (`Presence.host_member`). Only a listed host member votes.
+All hosts have the same list, and each recognises itself by its own addresses. The entry gives the address and
+the name of the host's member. Only a listed member votes.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import socket
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,8 +17,8 @@ from typing import Final
 
 from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig, ConsistentConfig
-from cache.cluster.config.checks import is_loopback, port_choices
-from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, format_address, parse_address
+from cache.cluster.config.checks import is_loopback
+from cache.cluster.ids import Address, format_address, parse_address
 from cache.cluster.transport.names import is_name, of_one_family
 from cache.errors import ConfigError
 from cache.logs import GuardedLogger
@@ -245,76 +243,25 @@ def _bind_host(configured: str, advertised: str, *, is_ipv6: bool) -> str:
     return configured if is_loopback(advertised) else WILDCARDS[is_ipv6]
 
 
-def with_process_tag(config: ClusterConfig) -> ClusterConfig:
-    """Return the settings with a tag that names this process and its container."""
-    process = f"{os.getpid()}@{zlib.crc32(socket.gethostname().encode()):x}"
-    return config.with_changes(tags={PROCESS_TAG: process, **config.tags})
-
-
-def settings_of_process(config: ClusterConfig, place: Place) -> ClusterConfig:
-    """Return the settings of one process of a host: it has a port of its own, and no vote.
-
-    Raises:
-        ConfigError: `port_range` contains the port that the processes share.
-    """
-    host, port = parse_address(place.address)
-    if port in port_choices(config.port_range):
-        raise ConfigError(
-            f"port_range={config.port_range!r}: {port} is the port that all processes of this host share; "
-            "leave it out"
-        )
-    consistent = config.consistent
-    if config.peers:
-        majority = majority_of(config.peers)
-        is_default = consistent.expected_size == ConsistentConfig().expected_size
-        size = majority if majority is not None and is_default else consistent.expected_size
-        consistent = replace(consistent, votes=False, expected_size=size)
-    return with_process_tag(config).with_changes(
-        bind=format_address(place.bind_host, 0),
-        advertise=None if host == place.bind_host else format_address(host, 0),
-        consistent=consistent,
-    )
-
-
 def settings_of_host(config: ClusterConfig, place: Place, folder: Path) -> ClusterConfig:
-    """Return the settings of the host member: a fixed name, the vote, a log on disk, and no entries.
+    """Return the settings of a host's member: its address, a fixed name, its vote and a log on disk.
 
     Args:
-        config: the result of `settings_of_process`.
+        config: the settings of a worker.
         place: the member's address and name.
-        folder: the folder that the processes of this host share.
+        folder: the folder of this host's consistent structures.
     """
-    tags = dict(config.tags)
-    if place.is_listed:  # It counts towards the quorum, whichever process runs it.
-        tags.pop(VISITOR_TAG, None)
-    return settings_of_entry_point(config).with_changes(
-        tags=tags,
+    consistent = replace(config.consistent, votes=place.is_listed or not config.peers)
+    majority = majority_of(config.peers) if config.peers else 1
+    if majority is not None and consistent.expected_size == ConsistentConfig().expected_size:
+        consistent = replace(consistent, expected_size=majority)
+    return config.with_changes(
         bind=format_address(place.bind_host, parse_address(place.address)[1]),
         advertise=place.address,
-        discovery=None,
         name=place.name,
         data_dir=str(folder / place.name),
-        consistent=replace(config.consistent, votes=bool(config.peers) and place.is_listed),
-    )
-
-
-def is_only_listed(host: ClusterConfig | None) -> bool:
-    """Return whether `peers` has one entry, which includes this host. Only listed hosts vote."""
-    return host is not None and bool(host.consistent.votes) and len(set(host.peers)) == 1
-
-
-def settings_of_entry_point(config: ClusterConfig) -> ClusterConfig:
-    """Return the settings of a member that only listens at its address, so that others join through it."""
-    return config.with_changes(
-        name=None,
-        data=False,
-        data_dir=None,
-        dump_lifetime=None,
-        port_range=None,
-        resp_bind=None,
-        http_bind=None,
-        setup=None,
-        stores={},
+        dump_dir=None,
+        consistent=consistent,
     )
 
 

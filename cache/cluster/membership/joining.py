@@ -1,12 +1,11 @@
 """The requests with which a starting node finds its cluster. `search.py` decides when it forms one instead.
 
-A node that has found a cluster checks four conditions in turn. It searches again while one of the first three
+A node that has found a cluster checks three conditions in turn. It searches again while one of the first two
 fails, and each of these waits has a limit.
 
 1. The members do not show a split, if there is a `member_quorum`.
 2. A member can connect to this node (`reachability.py`).
-3. If this node may not form a cluster, at least one member is not leaving.
-4. No member runs with a copy of this node's Raft logs.
+3. No member runs with a copy of this node's Raft logs.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from cache.clock import Clock
 from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member, MemberState, member_from_record
 from cache.cluster.membership.messages import (
@@ -98,14 +98,8 @@ class JoinGate(Protocol):
 class JoinRules:
     """The conditions under which a node forms or joins a cluster. They follow from its role on its host."""
 
-    may_form_cluster: bool = True
-    """Whether the node may form a cluster, or join one whose members are all leaving."""
-    awaits_contact_after_refusal: bool = False
-    """Whether the node waits for a contact if a peer refuses, because workers may be passing its port on."""
     needs_callback: bool = False
     """Whether the node joins only if a member can connect to it."""
-    is_on_only_listed_host: bool = False
-    """Whether `config.peers` of the siblings has a single entry, which includes their own host."""
     has_recent_dump: Callable[[], bool] = lambda: False
     """Returns whether this host has a recent dump of a cluster that stopped, as in a reload."""
 
@@ -139,8 +133,8 @@ class Joiner:
         self._rpc = rpc
         self._scope = scope
         self._gate: JoinGate | None = None
-        local, host = swim.view.local, finder.host_member
-        self.search = Search(local.id, local.address, None if host is None else host.advertise)
+        local = swim.view.local
+        self.search = Search(local.id, local.address)
         self._responders: list[Address] = []
         """The peers that have sent their member lists in the last search."""
         self._reachability = ReachabilityCheck(config, local.id, local.address, rpc)
@@ -154,13 +148,6 @@ class Joiner:
         """
         self._gate = gate
         responses = await self._find_cluster_that_can_connect(timeout, now)
-        if not self._rules.may_form_cluster:
-            deadline = self._clock.monotonic() + self._config.leave_timeout
-            while _are_all_leaving(responses) and self._clock.monotonic() < deadline:
-                await asyncio.sleep(JOIN_RETRY_INTERVAL)
-                responses = await self._find_cluster(timeout, now)
-            if not responses:
-                raise UnavailableError("no member responds, and this one may not form a cluster")
         await self._check_not_clone(responses)
         return [response.records for response in responses]
 
@@ -219,14 +206,10 @@ class Joiner:
                 return _member_lists(responses)
             _check_not_rejected(responses)
             must_be_found = self._must_be_found()
-            is_refused = any(one in self._refused for one in targets)
-            needs_contact = must_be_found or (
-                is_refused and self._rules.awaits_contact_after_refusal
-            )
             step = search.end_round(
                 last_round,
                 self._refused,
-                awaits_contact=needs_contact and not (waiting and waiting.done()),
+                awaits_contact=must_be_found and not (waiting and waiting.done()),
                 now=self._clock.monotonic(),
                 overdue=now() - deadline,
             )
@@ -276,12 +259,12 @@ class Joiner:
 
     def _must_be_found(self) -> bool:
         """Return whether this node may have a cluster, but knows no peer through which to find it."""
-        is_sibling = self._finder.stream_paths is not None  # Others dial only its host member.
-        if is_sibling or not (self._config.peers or self._config.discovery):
+        discovery = self._config.discovery
+        if not self._config.peers and (discovery is None or isinstance(discovery, Siblings)):
             return False
         # A lookup may also return addresses of this host at which the node does not listen.
         useless = self.search.own_addresses | (self._refused.keys() - self._config.peers)
-        return self._rules.is_on_only_listed_host or useless.issuperset(self._swim.peers)
+        return useless.issuperset(self._swim.peers)
 
     async def _sleep_for_redials(self) -> None:
         """Give running members time to redial this node. Short steps keep a stall from using up the wait."""
@@ -410,13 +393,6 @@ def _member_lists(responses: Sequence[Reply | CacheError]) -> list[PushPull]:
     """Return the responses that come from members of a cluster, with the longest list first."""
     found = [response for response in responses if isinstance(response, PushPull)]
     return sorted(found, key=lambda response: -len(response.records))
-
-
-def _are_all_leaving(responses: Sequence[PushPull]) -> bool:
-    """Return whether all members with data are leaving, or all members if none holds data."""
-    live = _live_members(responses)
-    holders = [one for one in live if one.holds_data] or live
-    return bool(holders) and all(one.leaving for one in holders)
 
 
 def _warn_of_long_search(last_round: Round, seconds: float) -> None:

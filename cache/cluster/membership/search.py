@@ -7,10 +7,8 @@ In each round, the node requests to join through all of its targets. It forms a 
   cluster has joined it by the second round.
 * Its timeout has passed, and there is no sign of a running member.
 
-A node that knows no other peer first waits for a member to contact it. Two kinds of nodes form no cluster:
-
-* One that a member keeps contacting, even if it cannot reach that member.
-* A worker with a host member. Other hosts contact only the host member, so that one decides.
+A node that knows no other peer first waits for a member to contact it. One that a member keeps contacting
+forms no cluster, even if it cannot reach that member.
 """
 
 from __future__ import annotations
@@ -28,17 +26,11 @@ from cache.errors import CacheError
 PRIORITY_PREFIX: Final = " "
 """Precedes the id of a node that waits to be found, so that its rank is lower than every plain id."""
 
-WORKER_PREFIX: Final = "~"
-"""Precedes the id of a worker with a host member, so that no other node waits for it."""
-
 CALLERS_MAX: Final = 16
 """Maximum number of contacting members through which a node tries to join."""
 
 CONTACT_SECONDS: Final = 6.0
 """Seconds for which a contact shows that the caller runs. A slow member redials within that time."""
-
-HOST_MEMBER_GRACE: Final = 20.0
-"""Seconds after its timeout for which a worker waits for an absent host member, or a searching node."""
 
 Round = Mapping[Address, Reply | CacheError]
 """Each target's response to a join request."""
@@ -61,12 +53,9 @@ class Step(Enum):
 class Search:
     """The state of one node's search: its rank, its callers and its last round."""
 
-    def __init__(
-        self, member: MemberId, address: Address, host_member: Address | None = None
-    ) -> None:
+    def __init__(self, member: MemberId, address: Address) -> None:
         self._member = member
-        self._host_member = host_member
-        self.rank: str = member if host_member is None else WORKER_PREFIX + member
+        self.rank: str = member
         """The searching node with the lowest rank forms the cluster."""
         self.own_addresses = {address}
         """The addresses and names under which this node has reached itself."""
@@ -132,15 +121,6 @@ class Search:
             return Step.REPEAT
         failed = [target for target, one in responses.items() if not isinstance(one, Looking)]
         silent = [target for target in failed if target not in refused]
-        if (host := self._host_member) is not None:
-            state = responses[host] if host in failed else "it is still searching"
-            self.failure = (
-                f"this host's own member at {host} has not admitted this worker: {state}. Check"
-                " the other workers' logs, this host's DNS, and that no other program has that port"
-            )
-            may_form = host not in silent or len(failed) < len(responses)
-            grace = HOST_MEMBER_GRACE if may_form else 0.0
-            return Step.FAIL if overdue >= grace else Step.REPEAT
         if running := [
             one for one in failed if now < self._callers.get(one, -math.inf) + CONTACT_SECONDS
         ]:

@@ -8,20 +8,16 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from pathlib import Path
 from typing import Any, assert_type
 
 import pytest
 
-from cache.cluster import ClusterConfig, DistributedMap, StoreConfig
-from cache.cluster.config import LimitsConfig
+from cache.cluster import ClusterConfig, DistributedMap
 from cache.cluster.ids import format_address
 from cache.cluster.opened import BOUND, ClusterCache
+from cache.cluster.system import system_environment
 from cache.errors import CacheError, ClosedError, WrongLoopError
 from cache.interface import Cache
-from cache.testing import RecordingStore
-from tests.ports import free_port
-from tests.unit.cluster.transport.support import eventually
 
 
 def make(**overrides: Any) -> ClusterCache[Any]:  # Any: fields, and values of every type
@@ -85,7 +81,8 @@ async def test_open_it_costs_nothing() -> None:
 async def test_a_start_that_fails_is_tried_again() -> None:
     """Every waiting caller gets the error, and the next call retries."""
     with socket.create_server(("127.0.0.1", 0)) as server:  # No member of a cluster.
-        cache = make(bind=format_address(*server.getsockname()), join_timeout=0.2)
+        config = ClusterConfig.local(partition_count=8, bind=format_address(*server.getsockname()))
+        cache = ClusterCache(config, "users", environment=system_environment())
 
         results = await asyncio.gather(cache.get("a"), cache.get("b"), return_exceptions=True)
 
@@ -141,74 +138,6 @@ async def test_a_node_that_an_operator_drained_does_not_come_back() -> None:
 
     with pytest.raises(ClosedError):
         await cache.get("k")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("usual", "other"), [(2**21, None), (None, 2**21)])
-async def test_only_a_member_with_another_memory_limit_warns(
-    usual: int | None, other: int | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    """An owner without the limit never evicts, so its backups outgrow their own limits."""
-    same, different = (LimitsConfig(memory_bytes_max=limit) for limit in (usual, other))
-    async with make(limits=same) as first:
-        peers = [first.node.address]
-        async with (
-            make(peers=peers, limits=same),
-            make(peers=peers, limits=different, data=False),
-            make(peers=peers, limits=different) as last,
-        ):
-            await eventually(lambda: f"memory_limit_differs member={last.node.id}" in caplog.text)
-
-    assert 1 == caplog.text.count("memory_limit_differs")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("usual", "other"), [(["users"], []), ([], ["users"])])
-async def test_only_a_member_with_other_stores_warns(
-    usual: list[str], other: list[str], caplog: pytest.LogCaptureFixture
-) -> None:
-    """An owner without the store acknowledges writes that never reach the database."""
-    store = StoreConfig(store=RecordingStore())
-    same, different = dict.fromkeys(usual, store), dict.fromkeys(other, store)
-    async with make(stores=same) as first:
-        peers = [first.node.address]
-        async with (
-            make(peers=peers, stores=same),
-            make(peers=peers, stores=different, data=False),
-            make(peers=peers, stores=different) as last,
-        ):
-            await eventually(lambda: f"stores_differ member={last.node.id}" in caplog.text)
-
-    assert 1 == caplog.text.count("stores_differ")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("setting", [None, "dump_dir", "dump_lifetime", "data"])
-async def test_workers_that_share_a_port_warn_if_a_reload_would_empty_the_cache(
-    setting: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Unlike siblings, they have no folder for dumps by default. A lite member needs none."""
-    values = {"dump_dir": str(tmp_path), "dump_lifetime": None, "data": False}
-    given = {} if setting is None else {setting: values[setting]}
-    bind = f"127.0.0.1:{free_port()}"
-    async with make(bind=bind, **given), make(bind=bind, **given):
-        assert (setting is None) == caplog.text.count("cache.no_dump_dir")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_shared", [False, True])
-async def test_each_worker_that_shares_a_port_warns_once_when_it_uses_consistent_structures(
-    caplog: pytest.LogCaptureFixture, *, is_shared: bool
-) -> None:
-    bind = f"127.0.0.1:{free_port()}"
-    other = bind if is_shared else f"127.0.0.1:{free_port()}"
-    async with make(bind=bind) as first, make(bind=other, peers=[bind]) as second:
-        assert "consistent.shared_port" not in caplog.text
-
-        for worker in (first, second, first, second):
-            worker.node.consistent.counter("orders")
-
-        assert 2 * is_shared == caplog.text.count(f"consistent.shared_port bind={bind}")
 
 
 def test_each_loop_gets_a_node_of_its_own() -> None:

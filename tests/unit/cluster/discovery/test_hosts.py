@@ -20,9 +20,8 @@ from cache.cluster.discovery.hosts import (
     majority_of,
     place_of,
     settings_of_host,
-    settings_of_process,
 )
-from cache.cluster.ids import VISITOR_TAG, Address
+from cache.cluster.ids import Address
 from cache.errors import ConfigError
 from tests.fake_dns import fake_dns
 
@@ -231,42 +230,21 @@ def config(**overrides: object) -> ClusterConfig:
 PLACE = Place(address=A, bind_host="10.0.0.1", name="host-10.0.0.1-7400", is_listed=True)
 
 
-def test_workers_have_ports_of_their_own_and_the_host_has_the_vote(tmp_path: Path) -> None:
-    worker = settings_of_process(config(), PLACE)
-    host = settings_of_host(worker, PLACE, tmp_path)
-
-    assert ("10.0.0.1:0", None, True, False) == (
-        worker.bind,
-        worker.advertise,
-        worker.data,
-        worker.consistent.votes,
-    )
-    assert (A, A, False, True) == (host.bind, host.advertise, host.data, host.consistent.votes)
-    assert str(tmp_path / host.name if host.name else "") == host.data_dir
-    assert 2 == worker.consistent.expected_size == host.consistent.expected_size
-
-
 @pytest.mark.parametrize("is_listed", [True, False])
-def test_a_listed_host_counts_towards_the_quorum_even_if_a_visitor_runs_its_member(
+def test_a_host_keeps_its_log_under_its_name_and_votes_if_it_is_listed(
     tmp_path: Path, *, is_listed: bool
 ) -> None:
-    place = replace(PLACE, is_listed=is_listed)
-    visitor = settings_of_process(config(tags={VISITOR_TAG: "yes"}), place)
+    host = settings_of_host(config(), replace(PLACE, is_listed=is_listed), tmp_path)
 
-    assert is_listed == (VISITOR_TAG not in settings_of_host(visitor, place, tmp_path).tags)
+    assert (A, A, is_listed) == (host.bind, host.advertise, host.consistent.votes)
+    assert (PLACE.name, str(tmp_path / PLACE.name)) == (host.name, host.data_dir)
+    assert 2 == host.consistent.expected_size
 
 
-def test_a_configured_size_stays() -> None:
+def test_a_configured_size_stays(tmp_path: Path) -> None:
     chosen = config(consistent=ConsistentConfig(expected_size=5))
 
-    assert 5 == settings_of_process(chosen, PLACE).consistent.expected_size
-
-
-def test_the_shared_port_is_not_a_workers() -> None:
-    """A worker that took it would keep the host member out."""
-    assert "7401-7410" == settings_of_process(config(port_range="7401-7410"), PLACE).port_range
-    with pytest.raises(ConfigError, match="7400 is the port that all processes of this host share"):
-        settings_of_process(config(port_range="7400-7410"), PLACE)
+    assert 5 == settings_of_host(chosen, PLACE, tmp_path).consistent.expected_size
 
 
 async def test_where_ports_are_published_the_advertised_address_is_the_hosts(
@@ -278,11 +256,9 @@ async def test_where_ports_are_published_the_advertised_address_is_the_hosts(
 
     place = await place_of(published)
     assert place is not None
-    worker = settings_of_process(published, place)
-    host = settings_of_host(worker, place, tmp_path)
+    host = settings_of_host(published, place, tmp_path)
 
     assert place.is_listed
-    assert ("0.0.0.0:0", "10.0.0.1:0") == (worker.bind, worker.advertise)
     assert ("0.0.0.0:7400", A) == (host.bind, host.advertise)
 
 

@@ -9,8 +9,6 @@ from cache.cluster.membership.messages import Looking
 from cache.cluster.membership.search import (
     CALLERS_MAX,
     CONTACT_SECONDS,
-    HOST_MEMBER_GRACE,
-    Round,
     Search,
     Step,
 )
@@ -89,31 +87,6 @@ def test_a_caller_that_has_stopped_only_delays_the_start(
     steps = [run_round(search, peer, now=TIMEOUT + later) for later in (0, 1, CONTACT_SECONDS)]
 
     assert [Step.REPEAT, Step.REPEAT, step] == steps
-
-
-@pytest.mark.parametrize(
-    ("host", "grace"), [("silent", 0.0), ("refuses", HOST_MEMBER_GRACE), ("z", HOST_MEMBER_GRACE)]
-)
-def test_a_worker_never_forms_a_cluster(host: str, grace: float) -> None:
-    search = Search(MemberId("a"), Address("10.0.0.2:2"), PEER)
-
-    steps = [run_round(search, host, now=now) for now in (0, TIMEOUT + grace - 1, TIMEOUT + grace)]
-
-    assert [Step.REPEAT, Step.REPEAT, Step.FAIL] == steps
-    assert search.rank > "z"
-
-
-def test_a_worker_whose_host_member_hangs_waits_for_a_searching_host() -> None:
-    """After a reload of all hosts, that host forms a cluster only at its own timeout."""
-    search = Search(MemberId("a"), Address("10.0.0.2:2"), PEER)
-    responses: Round = {PEER: ERROR, Address("10.0.0.3:1"): Looking(member="z")}
-
-    steps = [
-        search.end_round(responses, [], awaits_contact=False, now=0.0, overdue=overdue)
-        for overdue in (HOST_MEMBER_GRACE - 1, HOST_MEMBER_GRACE)
-    ]
-
-    assert [Step.REPEAT, Step.FAIL] == steps
 
 
 def test_callers_are_bounded(search: Search) -> None:

@@ -1,0 +1,153 @@
+"""The files by which the workers of a host and their member find each other. They lie beside its store.
+
+    member.lock       locked by the member while its process lives
+    member.json       the `Card`
+    member.retire     the id of a member that is asked to make way for a successor
+    workers-DIGEST    locked, shared, by each worker that has those settings
+    member.pipe, member.log, member.stderr    see `logs.py`
+
+No process signals another, because containers that share these files need not share process ids.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from cache.cluster.hosting.settings import Summary
+from cache.cluster.ids import Address, MemberId
+from cache.errors import ConfigError
+from cache.file_locks import lock_file, unlock_file
+from cache.logs import GuardedLogger
+from cache.store.folder import Place, end, require_flushed
+from cache.store.private import make_private_folder
+
+logger = GuardedLogger(__name__)
+
+LOCK: Final = "member.lock"
+CARD: Final = "member.json"
+RETIRE: Final = "member.retire"
+STDERR: Final = "member.stderr"
+WORKERS: Final = "workers-"
+
+RETIRE_PATIENCE: Final = 10.0
+RETIRE_POLL_INTERVAL: Final = 0.02
+
+
+class Card(msgspec.Struct, frozen=True):
+    """What a member tells the workers about itself. It stays when the member has ended."""
+
+    id: str
+    pid: int
+    summary: Summary
+    is_supervised: bool
+    """Whether it is a `cache node`, which no worker replaces."""
+    state: Literal["starting", "serving", "closing", "drained", "failed"] = "starting"
+    member: MemberId = MemberId("")
+    address: Address = Address("")
+    """Where other hosts reach it."""
+    local: Address = Address("")
+    """Where this host reaches it. Behind NAT, a host may not reach the address that it advertises."""
+    resp_address: Address | None = None
+    http_address: Address | None = None
+    error: bytes = b""
+    """Why its start has failed, see `pack_error`."""
+
+
+class MemberFiles:
+    """The folder of the member whose store is at `place`."""
+
+    def __init__(self, place: Place) -> None:
+        self.place = place
+        self.folder = place.meeting
+
+    def make(self) -> None:
+        """Create the folder, or raise `ConfigError` unless it is private."""
+        make_private_folder(self.folder.parent)
+        make_private_folder(self.folder)
+
+    def open(self, name: str) -> int:
+        """Return the descriptor of a file to be locked."""
+        self.make()
+        return os.open(self.folder / name, os.O_RDWR | os.O_CREAT, 0o600)
+
+    def is_current(self, descriptor: int) -> bool:
+        """Return whether others can still find a file of `open`. A cleaner may have removed it."""
+        return os.fstat(descriptor).st_nlink > 0
+
+    def is_running(self) -> bool:
+        """Return whether the member's process lives, even if it is paused."""
+        return _is_locked(self.folder / LOCK, by_several=False)
+
+    def has_workers(self, digest: str = "*") -> bool:
+        """Return whether a worker with those settings lives, by default with any."""
+        return any(_is_locked(one, by_several=True) for one in self.folder.glob(WORKERS + digest))
+
+    def card(self) -> Card | None:
+        """Return the card of the running or the last member. A process that still imports has none."""
+        try:
+            return msgspec.json.decode((self.folder / CARD).read_bytes(), type=Card)
+        except (FileNotFoundError, msgspec.DecodeError):
+            return None
+
+    def publish(self, card: Card) -> None:
+        """Replace the card. Only the holder of the lock may."""
+        draft = self.folder / f"{CARD}-new"
+        draft.write_bytes(msgspec.json.encode(card))
+        draft.replace(self.folder / CARD)
+
+    def ask_to_retire(self, card: Card) -> None:
+        """Ask a member to close, and to leave its entries in the store."""
+        (self.folder / RETIRE).write_text(card.id)
+
+    def must_retire(self, card: Card) -> bool:
+        """Return whether `ask_to_retire` was called for that member."""
+        with suppress(OSError):
+            return (self.folder / RETIRE).read_text() == card.id
+        return False
+
+    def yield_to_one_host(self) -> None:
+        """End a member without workers and drop its store, because this name now runs without `peers`.
+
+        Raises:
+            ConfigError: the member is in use, or has writes that their database lacks.
+        """
+        deadline = time.monotonic() + RETIRE_PATIENCE
+        while self.has_workers() or self.is_running():
+            card = self.card()
+            if self.has_workers() or (card and card.is_supervised) or time.monotonic() > deadline:
+                raise ConfigError(
+                    f"processes with peers= serve this name from the store in {self.folder}, and would"
+                    " not see this one's writes. Give all processes the same URL, or stop those first"
+                )
+            if card is not None:
+                self.ask_to_retire(card)
+            time.sleep(RETIRE_POLL_INTERVAL)
+        for home in self.place.homes():
+            require_flushed(home, "removing peers")
+        for home in self.place.homes():
+            if end(home):  # It would bring back old values once `peers` is added again.
+                logger.warning("store.dropped folder=%s: this name now runs without peers", home)
+
+    def last_output(self) -> str:
+        """Return the last line that a member's process has printed, as when an import has failed."""
+        with suppress(OSError):
+            return (self.folder / STDERR).read_text(errors="replace").strip().rpartition("\n")[2]
+        return ""
+
+
+def _is_locked(path: Path, *, by_several: bool) -> bool:
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return False
+    try:
+        return not lock_file(descriptor, shared=not by_several)
+    finally:
+        unlock_file(descriptor)  # Another thread may have forked meanwhile.
+        os.close(descriptor)

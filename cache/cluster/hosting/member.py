@@ -1,0 +1,35 @@
+"""The script that a worker runs to start its host's member: `member.py NAME`, with its input on stdin.
+
+It detaches and takes the member's lock before any slow import, because all workers may run it at once.
+"""
+
+import fcntl
+import importlib
+import os
+import pickle
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+
+def _main() -> None:
+    search_path, lock, card, patience, settings = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
+    if os.fork():
+        os._exit(0)  # The worker waits for this process, and so never has a zombie.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    signal.signal(signal.SIGALRM, lambda *_: os._exit(0))
+    signal.setitimer(signal.ITIMER_REAL, patience)
+    descriptor = os.open(lock, os.O_RDWR | os.O_CREAT, 0o600)
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    signal.setitimer(signal.ITIMER_REAL, 0)
+    with suppress(FileNotFoundError):
+        Path(card).unlink()
+    sys.path[:] = search_path
+    process = importlib.import_module("cache.cluster.hosting.process")
+    process.run(*pickle.loads(settings), descriptor)  # noqa: S301
+
+
+if __name__ == "__main__":
+    _main()
