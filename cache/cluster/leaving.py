@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -45,14 +46,17 @@ async def leave(services: Services, wish: Wish) -> DrainReceipt:
     began_at, me = clock.monotonic(), placement.member
     deadline = began_at + services.context.config.leave_timeout
     held, keys = len(placement.table.held_by(me)), services.inspection.stats().entries
+
+    async def wait_while(holds: Callable[[], bool]) -> None:
+        while holds() and clock.monotonic() < deadline:  # noqa: ASYNC110  # Three services decide it.
+            await asyncio.sleep(LOOK_INTERVAL)
+
     await services.maps.close()
-    while wish == "resign" and _has_sole_copy(services) and clock.monotonic() < deadline:
-        await asyncio.sleep(LOOK_INTERVAL)
+    await wait_while(lambda: wish == "resign" and _has_sole_copy(services))
     if wish == "drain":
         membership.announce_leaving()
     placement.leave(wish)
-    while _is_awaited(services) and clock.monotonic() < deadline:
-        await asyncio.sleep(LOOK_INTERVAL)
+    await wait_while(lambda: _is_awaited(services))
     remaining = 0 if placement.has_left else len(placement.table.held_by(me))
     voting = len(services.consensus.voting(with_state=True))
     await services.consensus.close_sessions(SESSIONS_TIMEOUT)

@@ -426,7 +426,7 @@ class _Logs(Logs):
         first = self._edge(name, "asc")
         return first[0] if first else NO_PLACE, self.end(name)
 
-    def append(self, name: str, value: bytes, now: float, **bounds: Any) -> bytes:  # type: ignore[override]
+    def append(self, name: str, value: bytes, now: float, **bounds: Any) -> bytes:
         # Any: the keywords of `Logs.append`.
         place = super().append(name, value, now, **bounds)
         if not name.startswith(OWN):

@@ -98,6 +98,8 @@ class Totals(NamedTuple):
 
 
 class MapRow(NamedTuple):
+    """A map in one shard."""
+
     name: str
     number: int
     is_followed: bool

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from cache.cluster.membership.joining import Joiner
 from cache.cluster.node import Node
-from cache.testing import TestCluster, run_cluster
+from cache.testing import TestCluster
 from tests.ports import host_address
 
 
@@ -26,7 +26,7 @@ def node_of(cluster: TestCluster, index: int) -> Node:
 def forbid_tunnels(cluster: TestCluster) -> None:
     """Keep the running members from routing around a cut or slow link, for a test that relies on it."""
     for member in cluster.members:
-        node_of(cluster, member.index)._rpc.detours.members = tuple
+        node_of(cluster, member.index)._services.context.rpc.detours.members = tuple
 
 
 async def run_on(cluster: TestCluster, index: int, call: Callable[[], Any]) -> Any:
@@ -78,13 +78,6 @@ async def halfway(
         reading.cancel()
 
 
-async def add_hosts(cluster: TestCluster, folder: Path, count: int) -> None:
-    """Add members that each have their own folder for dumps, as on separate hosts."""
-    for index in range(count):
-        await cluster.add_member(dump_dir=str(folder / str(index)))
-    await cluster.wait_for_convergence()
-
-
 @contextmanager
 def first_host_folder() -> Iterator[Path]:
     """Yield a folder for siblings at its `host_address`, who do not wait for other hosts to dial them.
@@ -102,23 +95,34 @@ def first_host_folder() -> Iterator[Path]:
             yield folder
 
 
-def run_on_workers(
-    scenario: Callable[[TestCluster], Awaitable[None]],
-    folder: Path,
-    count: int = 2,
-    **settings: Any,
-) -> None:  # Any: field values
-    """Run `scenario` on `count` members that share a folder for dumps, and each have every key."""
-
-    async def settle_and_run(cluster: TestCluster) -> None:
-        await cluster.sleep(2.0)
-        await scenario(cluster)
-
-    settings |= {"dump_dir": str(folder), "partition_count": 6, "replica_count": count}
-    run_cluster(settle_and_run, size=count, **settings)
-
-
 def replicas_of_first(cluster: TestCluster) -> list[int]:
     """Return the indexes of the members that hold partition 0, beginning with its owner."""
     index_of = {member.id: member.index for member in cluster.members}
     return [index_of[one] for one in node_of(cluster, 0).partition_table().rows[0].replicas]
+
+
+def keys_of(cluster: TestCluster, *holders: int, name: str = "users") -> list[str]:
+    """Return keys whose replicas begin with those on these members, the owner first."""
+    node = node_of(cluster, cluster.members[0].index)
+    rows, users = node.partition_table().rows, node.map(name)
+    wanted = tuple(cluster.member(index).id for index in holders)
+    keys = (f"key-{number}" for number in range(400))
+    found = [key for key in keys if rows[users.partition_of(key)].replicas[: len(wanted)] == wanted]
+    assert found, f"no partition is on {holders}"
+    return found
+
+
+async def until_without(cluster: TestCluster, index: int, *absent: int) -> None:
+    """Wait until a member has a table without some others, and serves by it."""
+    gone = {cluster.member(one).id for one in absent}
+
+    async def has_table() -> bool:
+        return gone.isdisjoint(node_of(cluster, index).partition_table().present)
+
+    await cluster.eventually(has_table, what=f"a table without {absent}")
+
+
+async def close(cluster: TestCluster, index: int) -> None:
+    """Stop a member as a deploy does. One with a `data_dir` resigns."""
+    await run_on(cluster, index, node_of(cluster, index).close)
+    await cluster.kill(index)

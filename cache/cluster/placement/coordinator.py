@@ -115,7 +115,7 @@ class Coordinator:
                     await placement.need.wait()
 
     async def _round(self) -> bool | None:
-        """Return True if all is done, None if another round must follow at once, and False after a failure."""
+        """Return True if all is done, None if another round must follow, and False after a failure."""
         began_at = self._clock.monotonic()
         if self._placement.standing.committed_at > self._failing_since:
             self._failing_since = math.inf  # Another member's round has succeeded meanwhile.

@@ -1,8 +1,8 @@
 """The messages of tables and leases.
 
-A *round* makes a table, or confirms the current one. Its coordinator sends `Gather` to all members, `Store` to
-all that have reported, and `Commit` once each of them has stored the table and the leases of the others have
-ended. Any member may run a round; the versions order them, as the ballots of Paxos do.
+A *round* makes a table, or confirms the current one. Its coordinator sends `Gather` to all members, `Store`
+to all that have reported, and `Commit` once each of them has stored the table and the leases of the others
+have ended. Any member may run a round; the versions order them, as the ballots of Paxos do.
 """
 
 from __future__ import annotations

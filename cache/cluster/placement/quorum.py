@@ -1,7 +1,7 @@
 """Decides whether the members that a round has reached may serve, and from which tables they go on. Pure.
 
-A *vote* is a member that has been running since a table listed it. A side goes on with most of a table's votes,
-or with half of them. Members that have restarted go on only together with everybody who may know more
+A *vote* is a member that has been running since a table listed it. A side goes on with most of a table's
+votes, or with half. Members that have restarted go on only together with everybody who may know more
 (Skeen, "Determining the last process to fail", 1985). A side that cannot know begins empty, or waits.
 """
 

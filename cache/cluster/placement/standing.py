@@ -28,7 +28,9 @@ class Standing:
     ) -> None:
         self._me = member
         self._timing = timing
-        self.stored, self.is_effective = stored or (None, False)
+        self.stored: Table | None = stored[0] if stored else None
+        """The newest table. Its round may not have ended."""
+        self.is_effective = stored is not None and stored[1]
         self.effective: Table | None = None
         """The table by which this member acts. It has been present in all tables since."""
         self.promised = (self.stored.version if self.stored else 0), MemberId("")

@@ -1,4 +1,4 @@
-"""`Cells`: a few words for each partition, in memory that a member shares with its workers and its successor."""
+"""`Cells`: a few words for each partition, which a member shares with its workers and its successor."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from cache.store.addresses import SLOTS
 
-FILE: Final = "partitions.1"
+FILE: Final = "partitions-1"
 """The name of the file in a store's folder, with the version of its format."""
 
 SIZE: Final = 64 + 33 * SLOTS

@@ -1,8 +1,8 @@
 """`History`: the numbered log of one replica, and the results of its recent writes. Pure.
 
 The log keeps only the name of each changed row, with the number of its last change. That is enough to catch
-up and to heal, because both send rows as they are now. The *lineage* tells where each epoch began, so that two
-replicas can find out whether one's log is the start of the other's (Kafka, KIP-101).
+up and to heal, because both send rows as they are now. The *lineage* tells where each epoch began, so that
+two replicas can find out whether one's log is the start of the other's (Kafka, KIP-101).
 """
 
 from __future__ import annotations

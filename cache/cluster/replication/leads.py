@@ -93,8 +93,7 @@ class Lead:
         for link in self.links.values():
             if link.is_required and link.acked < confirmed:
                 confirmed = link.acked
-        if confirmed > self.confirmed:
-            self.confirmed = confirmed
+        self.confirmed = max(self.confirmed, confirmed)
         if self.confirmed == number:
             self._shelf.cells.readable[self.partition] = self.until
         waiting = self.waiting

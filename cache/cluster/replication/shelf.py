@@ -31,7 +31,7 @@ from cache.store.store import Prepare, Store
 
 logger = GuardedLogger(__name__)
 
-TABLE: Final = "table.1"
+TABLE: Final = "table-1"
 """The name of the table's file in a store's folder, with the version of its format."""
 
 WORKER: Final = Layout(locate_in_cluster, parts_in_cluster, has_upkeep=False)
@@ -129,7 +129,8 @@ class Shelf:
 
     def table(self) -> tuple[Table, bool] | None:
         """Return the last table, and whether it has taken effect."""
-        return self._table and (self._table, self.cells.numbers[EFFECTIVE] == self._table.id)
+        table = self._table
+        return None if table is None else (table, self.cells.numbers[EFFECTIVE] == table.id)
 
     def keep(self, table: Table) -> None:
         """Store a table. It needs no flush, because a store is dropped at a reboot unless it was sealed."""

@@ -110,3 +110,16 @@ async def test_a_join_under_writes_ends_over_a_very_slow_link(cluster: TestClust
     assert [] == [one.exception() for one in writing if one.done()]
     for one in writing:
         one.cancel()
+
+
+@cluster_test("simulated", size=1, partition_count=4)
+async def test_a_copy_over_a_slow_link_to_a_clock_that_is_behind_extends_no_time_to_live(cluster):
+    await cluster.member(0).map("users").set_many(dict.fromkeys(range(100), 1), ttl=60)
+    set_at = cluster.now()
+    await cluster.add_member()
+    cluster.clock(1, jump=-20.0)
+    cluster.link(0, 1, latency=0.2)
+    await cluster.wait_for_convergence(2)
+    await cluster.kill(0)
+    left = await cluster.member(1).map("users").ttl(0)
+    assert 0 < left <= 60 - (cluster.now() - set_at) + 0.25
