@@ -66,7 +66,7 @@ class Placement:
         self._shelf = shelf
         self._membership = membership
         self._rpc = rpc
-        self._clock = clock
+        self.clock = clock
         self.member = membership.local().id
         self.timing = Timing(max(1.0, 2 * config.gossip.probe_timeout))
         self.standing = self._new_standing()
@@ -101,7 +101,7 @@ class Placement:
         }
 
     def _new_standing(self) -> Standing:
-        return Standing(self.member, self._shelf.table(), self.timing, self._clock.monotonic())
+        return Standing(self.member, self._shelf.table(), self.timing, self.clock.monotonic())
 
     def subscribe(self, listener: Callable[[Table, Table], None]) -> None:
         """Call `listener` with the old and the new table whenever one takes effect."""
@@ -121,18 +121,18 @@ class Placement:
 
     def leave(self, wish: Wish) -> None:
         """Ask the cluster to go on without this member."""
-        self.wish, self._wished_at = wish, self._clock.monotonic()
+        self.wish, self._wished_at = wish, self.clock.monotonic()
         self.ask_for_round()
 
     def ask_for_round(self) -> None:
         """Have a coordinator look at the cluster soon."""
         if self.needs_round_since == math.inf:
-            self.needs_round_since = self._clock.monotonic()
+            self.needs_round_since = self.clock.monotonic()
             self.need.set()
 
     def note_refusal(self, address: Address) -> None:
         """Note that nobody listens at an address."""
-        self.refused_at[address] = now = self._clock.monotonic()
+        self.refused_at[address] = now = self.clock.monotonic()
         self.standing.note_end(address, now)
 
     # -- rounds --------------------------------------------------------------------------------
@@ -142,7 +142,7 @@ class Placement:
         if self.has_left:
             raise UnavailableError("this member has left")
         self._check_store()
-        now = self._clock.monotonic()
+        now = self.clock.monotonic()
         report = self.standing.report(message, self._seat(), now, self._shelf.store.now())
         if self.standing.gathered_at == now:
             self.needs_round_since = math.inf
@@ -167,7 +167,7 @@ class Placement:
         if len(message.table.rows) != self._config.partition_count:
             raise RemoteProtocolError(f"a table of {len(message.table.rows)} partitions")
         standing, had_table = self.standing, self.standing.effective is not None
-        if (wait := standing.store(message, self._clock.monotonic())) is None:
+        if (wait := standing.store(message, self.clock.monotonic())) is None:
             raise NotOwnerError("another round has overtaken this one")
         if standing.effective is not None:
             self.follow_time(message.now)
@@ -202,7 +202,7 @@ class Placement:
         }
         backups |= {seat.id for seat in table.voters[:WITNESSES]}
         self._grantors = [one for one in table.present if one in backups and one != self.member]
-        now = self._clock.monotonic()
+        now = self.clock.monotonic()
         self._granted_at = {one: self._granted_at.get(one, now) for one in self._grantors}
         if has_changed:
             self._holder.on_table(self.standing.effective)
@@ -220,7 +220,7 @@ class Placement:
     async def run(self) -> None:
         """Renew the leases, and give the replicas their turn, until cancelled."""
         while True:
-            now, standing = self._clock.monotonic(), self.standing
+            now, standing = self.clock.monotonic(), self.standing
             standing.tick(now)
             self._check_store()
             self._renew(now)
@@ -232,7 +232,7 @@ class Placement:
 
     def silent_members(self, leases: float = 1.0) -> list[MemberId]:
         """Return the members that have granted no lease for the length of so many."""
-        since = self._clock.monotonic() - leases * self.timing.lease
+        since = self.clock.monotonic() - leases * self.timing.lease
         return [member for member, at in self._granted_at.items() if at < since]
 
     def _check_store(self) -> None:
@@ -266,17 +266,17 @@ class Placement:
         if call.cancelled() or call.exception() or not isinstance(reply := call.result(), Renewed):
             return
         if reply.member != member:
-            self.standing.note_end(address, self._clock.monotonic())
+            self.standing.note_end(address, self.clock.monotonic())
         if reply.member != member or not reply.is_granted:
             self.ask_for_round()
         elif self.standing.effective is not None and member in self._granted_at:
-            self._granted_at[member] = self._clock.monotonic()
+            self._granted_at[member] = self.clock.monotonic()
             self.standing.take_lease(member, asked_at)
             self.follow_time(reply.now)
             self._holder.on_leases()
 
     def _on_renew(self, message: Renew, peer: Peer) -> Reply:
-        now = self._clock.monotonic()
+        now = self.clock.monotonic()
         is_granted = self.is_started and self.standing.grant(
             self._require_member(peer), message.version, now
         )

@@ -30,7 +30,10 @@ from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 
-PIECE_BYTES: Final = 1 << 20
+PIECE_BYTES_MIN: Final = 4 << 10
+PIECE_BYTES_MAX: Final = 1 << 20
+"""The bounds of a message. It shrinks on a slow link, because the renewals of leases queue behind it."""
+
 TIMEOUT: Final = 10.0
 RETRY_MIN: Final = 0.005
 RETRY_MAX: Final = 0.25
@@ -47,6 +50,7 @@ class Feed:
         numbers: numbers the messages of all feeds.
         is_busy: returns whether callers are being served.
         on_progress: called when the last copy has ended.
+        lease: the length of a lease.
     """
 
     def __init__(
@@ -57,6 +61,7 @@ class Feed:
         numbers: Iterator[int],
         is_busy: Callable[[], bool],
         on_progress: Callable[[], None],
+        lease: float,
     ) -> None:
         self._address = address
         self._rpc = rpc
@@ -64,6 +69,8 @@ class Feed:
         self._numbers = numbers
         self._is_busy = is_busy
         self._on_progress = on_progress
+        self._lease = lease
+        self._piece_bytes = 16 * PIECE_BYTES_MIN
         self.links: dict[Link, None] = {}
         self._new: dict[Link, None] = {}
         self._copying: dict[Link, None] = {}
@@ -131,7 +138,7 @@ class Feed:
                 missing = lead.history.missed_at(link.position)
                 link.is_whole = missing is None
                 link.missing = self._replicas.marks(lead.partition) if missing is None else missing
-            changes = self._replicas.export(link.missing, room)
+            changes = self._replicas.export(link.missing, room, self._piece_bytes)
             past = None if link.missing else lead.history.export()
             self._queue.append((link, Copy(lead.partition, link.is_whole, changes, past)))
             if past is None:
@@ -140,7 +147,7 @@ class Feed:
             room -= 1 + len(changes) + len(past.marks) // 8
 
     def _send(self, sent: list[tuple[Link, Item]], items: bytes, offset: int) -> None:
-        now, end = self._replicas.store.now(), offset + PIECE_BYTES
+        now, end = self._replicas.store.now(), offset + self._piece_bytes
         self._is_sending, self.waits_since = True, min(self.waits_since, now)
         message = Replicate(next(self._numbers), now, items[offset:end], offset, end < len(items))
         call = self._rpc.call(self._address, message, timeout=TIMEOUT)
@@ -158,7 +165,12 @@ class Feed:
         ):
             self.restart()
             return
-        self.waits_since = math.inf
+        seconds, self.waits_since = self._replicas.store.now() - self.waits_since, math.inf
+        if 2 * len(items) > self._piece_bytes:
+            factor = 2 if seconds < self._lease / 16 else 0.5 if seconds > self._lease / 4 else 1
+            self._piece_bytes = int(
+                min(max(factor * self._piece_bytes, PIECE_BYTES_MIN), PIECE_BYTES_MAX)
+            )
         if end < len(items):
             self._send(sent, items, end)
             return

@@ -166,6 +166,7 @@ class Owner:
                 self._numbers,
                 self.is_busy,
                 self._placement.ask_for_round,
+                self._placement.timing.lease,
             )
         return self.feeds[member]
 
@@ -180,7 +181,7 @@ class Owner:
                     (lead.row, standing.stored and standing.stored.rows[partition]), []
                 ).append(lead)
             self._groups = standing.effective, standing.stored, (groups := list(found.values()))
-        origin = self._store.files.settings.origin
+        origin = self._store.now() - self._placement.clock.monotonic()
         for leads in groups:
             until = standing.serves_until(leads[0].partition) + origin
             if self.why_unreadable(leads[0].row) is not None:

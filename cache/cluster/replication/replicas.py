@@ -124,11 +124,13 @@ class Replicas:
         shards = by_shard([partition], self.shelf.count)
         return [mark for at, _ in shards for mark in self.run(ListRows(at, partition))]
 
-    def export(self, marks: list[Mark], limit: int) -> list[Change]:
+    def export(self, marks: list[Mark], limit: int, bytes_max: int = 1 << 20) -> list[Change]:
         """Return some rows as they are now, and remove them from the end of `marks`."""
         if not marks:
             return []
-        changes, marks[-limit:] = self.run(ExportRows(shard_at(marks[-1][3]), marks[-limit:]))
+        changes, marks[-limit:] = self.run(
+            ExportRows(shard_at(marks[-1][3]), marks[-limit:], bytes_max)
+        )
         return changes
 
     def drop(self, partitions: Sequence[int], born: Sequence[int]) -> list[RecordChange]:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final, cast
+from typing import cast
 
 from cache.store.addresses import SHARD_SHIFT, At, spans_of
 from cache.store.changes import Change, Mark, RecordChange, size_of
 from cache.store.member_rows import MemberRows
 from cache.store.operation import Operation
 from cache.store.rows import Rows
-
-STEP_BYTES: Final = 512 << 10
 
 
 def shard_at(spot: int) -> At:
@@ -54,15 +52,18 @@ class ListRows(Operation[list[Mark]], frozen=True):
 
 
 class ExportRows(Operation[tuple[list[Change], list[Mark]]], frozen=True):
-    """Returns rows of one shard, up to `STEP_BYTES`, and the marks that are left. The last mark is first."""
+    """Returns rows of one shard, up to `bytes_max`, and the marks that are left. The last mark is first."""
 
     marks: list[Mark]
+    bytes_max: int
     writes = False
 
     def apply(self, rows: Rows, now: float) -> tuple[list[Change], list[Mark]]:
         changes, left, size = list[Change](), list(self.marks), 0
         while (
-            left and size < STEP_BYTES and left[-1][3] >> SHARD_SHIFT == self.at[2] >> SHARD_SHIFT
+            left
+            and size < self.bytes_max
+            and left[-1][3] >> SHARD_SHIFT == self.at[2] >> SHARD_SHIFT
         ):
             for found in cast(MemberRows, rows).export(left.pop()):
                 if isinstance(found, tuple):

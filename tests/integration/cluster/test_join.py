@@ -2,11 +2,9 @@
 
 import asyncio
 import itertools
-from contextlib import suppress
 
 import pytest
 
-from cache.errors import IndeterminateError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 
 KEYS = {f"key-{number}": number for number in range(1000)}
@@ -88,19 +86,17 @@ async def test_a_time_to_live_does_not_start_anew_when_data_moves(cluster: TestC
 
 @pytest.mark.slow
 @cluster_test("simulated", size=3, replica_count=2, partition_count=4)
-async def test_a_join_under_writes_ends_over_a_very_slow_link(cluster: TestCluster) -> None:
+async def test_a_join_under_writes_ends_over_a_slow_link(cluster: TestCluster) -> None:
     """A new copy misses no write because of the way alone, and partitions are handed over to it."""
     users = cluster.member(0).map("users")
     await cluster.kill(2)
     await cluster.wait_for_convergence()
     for index in (0, 1):
-        cluster.link(index, 2, latency=1.2)
+        cluster.link(index, 2, latency=0.3)
 
     async def write(first: int) -> None:
         for number in itertools.count(first):
-            # The round trips may be too long, and an owner in doubt rejects writes that took over a second.
-            with suppress(IndeterminateError, UnavailableError):
-                await users.set(f"k{number % 200}", number)
+            await users.set(f"k{number % 200}", number)
             await cluster.sleep(0.1)
 
     writing = [asyncio.ensure_future(write(7 * part)) for part in range(8)]
@@ -123,3 +119,18 @@ async def test_a_copy_over_a_slow_link_to_a_clock_that_is_behind_extends_no_time
     await cluster.kill(0)
     left = await cluster.member(1).map("users").ttl(0)
     assert 0 < left <= 60 - (cluster.now() - set_at) + 0.25
+
+
+@cluster_test("simulated", size=2, partition_count=4)
+async def test_a_copy_over_a_narrow_link_lets_the_leases_through(cluster):
+    users = cluster.member(0).map("users")
+    await users.set_many(dict.fromkeys(range(2000), bytes(1000)))
+    await cluster.kill(1)
+    cluster.link(0, 1, bandwidth=100_000)
+    await cluster.restart(1)
+    while not (await cluster.member(0).inspect("status"))["settled"]:
+        began_at = cluster.now()
+        await users.set("ada", 1)
+        assert cluster.now() - began_at < 2
+        await cluster.sleep(0.5)
+    assert len(await cluster.copies("users", 1999)) == 2

@@ -71,7 +71,7 @@ async def test_a_member_that_returns_in_time_gets_its_partitions_back_and_none_i
     }
     returned = await cluster.restart(1)
     await cluster.wait_for_convergence(3)
-    assert await cluster.key_copies("users") == held
+    assert {key: sorted(at) for key, at in (await cluster.key_copies("users")).items()} == held
     assert await returned.map("users").get_many(list(KEYS)) == KEYS | {"key-0": "new"}
 
 
