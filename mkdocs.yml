@@ -82,9 +82,6 @@ nav:
       - From other job runners: from_job_runners.md
   - Run in production:
       - Deploys: deploys.md
-      - Process exits on several hosts: exits.md
-      - Dumps on several hosts: dumps.md
-      - Features on several hosts: features_on_hosts.md
       - Dashboard: dashboard.md
       - Metrics and traces: metrics.md
       - security.md
@@ -105,6 +102,7 @@ nav:
       - ARCHITECTURE.md
       - CONTRIBUTING.md
       - internals/store.md
+      - internals/cluster.md
       - internals/storage.md
       - internals/campaigns.md
       - internals/mutations.md

@@ -181,7 +181,9 @@ def split_url(url: str) -> SplitResult:
     # Since CVE-2025-0938, `urlsplit` rejects a list of hosts with an IPv6 address. So it gets one at a time.
     hosts = re.split("[/?#]", url.partition("://")[2])[0]
     try:
-        places = [urlsplit(f"//{place}") for place in hosts.split(",")]
+        # It also rejects an IPv4 address in brackets, which a template for both families produces.
+        plain = re.sub(r"\[([0-9.]+)\]", r"\1", hosts)
+        places = [urlsplit(f"//{place}") for place in plain.split(",")]
         _ = [place.port for place in places]  # Raises if a port is invalid.
         parts = urlsplit(url.replace(f"://{hosts}", "://host", 1))
         parts = parts._replace(netloc=",".join(place.netloc for place in places))

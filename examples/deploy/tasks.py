@@ -1,4 +1,4 @@
-"""The cache and a Celery task. CACHE_URL decides whether a process is a member or a client."""
+"""The cache and a Celery task. CACHE_URL decides whether a container is a member or a client."""
 
 import os
 

@@ -6,7 +6,7 @@ from flask import Flask
 from tasks import halve_price, shop
 
 app = Flask(__name__)
-shop.start()  # Only several hosts need this: a pod gets no request until its member is ready.
+shop.start()  # Only Kubernetes needs this: a pod gets no request until its member is ready.
 
 
 @app.get("/health")

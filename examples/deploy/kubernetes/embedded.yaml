@@ -1,4 +1,4 @@
-# Each pod of the application is a member, with one worker process.
+# Each pod of the application is one member, with any number of workers.
 #   kubectl create secret generic cache \
 #     --from-literal=secret=$(openssl rand -hex 16) --from-literal=token=$(openssl rand -hex 16)
 apiVersion: v1
@@ -9,8 +9,8 @@ spec:
   publishNotReadyAddresses: true # A member has to find the others to become ready.
   selector: {app: shop}
   ports:
-    - {name: tcp, port: 7400, protocol: TCP}
-    - {name: udp, port: 7400, protocol: UDP}
+    - {name: cache, port: 7400, protocol: TCP} # The SRV records are _cache._tcp.cache.
+    - {name: gossip, port: 7400, protocol: UDP}
 ---
 apiVersion: v1
 kind: Service
@@ -37,11 +37,11 @@ spec:
   template:
     metadata: {labels: {app: shop}}
     spec:
-      terminationGracePeriodSeconds: 40 # preStop (5 s), then gunicorn's 30 s, which include leave_timeout (20 s).
+      terminationGracePeriodSeconds: 60 # preStop (5 s and leave_timeout, 20 s), then gunicorn's 30 s.
       containers:
         - name: shop
           image: shop # Push the image of ../Dockerfile to your registry, and name it here.
-          command: [gunicorn, --bind, "0.0.0.0:8000", --threads, "8", --timeout, "60", "web:app"]
+          command: [gunicorn, --bind, "[::]:8000", --workers, "2", --timeout, "60", "web:app"]
           env:
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
@@ -51,11 +51,11 @@ spec:
               valueFrom: {secretKeyRef: {name: cache, key: secret}}
             - name: CACHE_HTTP_TOKEN # For metrics and the dashboard. The probes need none.
               valueFrom: {secretKeyRef: {name: cache, key: token}}
-            - name: CACHE_URL
-              value: "cluster://0.0.0.0:7400/shop?advertise=$(POD_IP):7400&host=$(NODE_NAME)\
+            - name: CACHE_URL # The brackets make it work with IPv4 and IPv6.
+              value: "cluster://[$(POD_IP)]:7400/shop?host=$(NODE_NAME)\
                 &discovery=dns&dns.name=cache&dns.port=7400&secret_env=CACHE_SECRET\
                 &min_members=2&limits.memory_bytes_max=256MiB\
-                &http_bind=0.0.0.0:7480&http_token_env=CACHE_HTTP_TOKEN"
+                &http_bind=[$(POD_IP)]:7480&http_token_env=CACHE_HTTP_TOKEN"
           resources:
             requests: {cpu: 250m, memory: 512Mi}
             limits: {memory: 512Mi} # Twice the memory for entries.
@@ -72,5 +72,5 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           lifecycle:
-            preStop: # Requests arrive until every proxy has learned that the pod ends.
-              exec: {command: [sleep, "5"]}
+            preStop: # Requests arrive until every proxy has learned that the pod ends. Then the entries move.
+              exec: {command: [sh, -c, 'sleep 5; cache drain --at "[$POD_IP]:7400"']}

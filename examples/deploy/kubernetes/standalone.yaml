@@ -9,8 +9,8 @@ spec:
   publishNotReadyAddresses: true # A member has to find the others to become ready.
   selector: {app: cache}
   ports:
-    - {name: tcp, port: 7400, protocol: TCP}
-    - {name: udp, port: 7400, protocol: UDP}
+    - {name: cache, port: 7400, protocol: TCP} # The SRV records are _cache._tcp.cache.
+    - {name: gossip, port: 7400, protocol: UDP}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -30,19 +30,18 @@ spec:
   template:
     metadata: {labels: {app: cache}}
     spec:
-      terminationGracePeriodSeconds: 30 # Above leave_timeout (20 s). A node needs no preStop: clients follow the entries.
+      terminationGracePeriodSeconds: 30 # Above leave_timeout (20 s). A node drains at SIGTERM, and needs no preStop.
       containers:
         - name: cache
           image: shop # Push the image of ../Dockerfile to your registry, and name it here.
           command: [cache, node]
           args:
-            - --bind=0.0.0.0:7400
-            - --advertise=$(POD_IP):7400
+            - --bind=[$(POD_IP)]:7400 # The brackets make it work with IPv4 and IPv6.
             - --host=$(NODE_NAME)
             - --discovery=dns:cache:7400
             - --min-members=2
             - --memory=256MiB
-            - --http=0.0.0.0:7480
+            - --http=[$(POD_IP)]:7480
             - --log-format=json
           env:
             - name: POD_IP
@@ -91,7 +90,7 @@ spec:
       containers:
         - name: shop
           image: shop # Push the image of ../Dockerfile to your registry, and name it here.
-          command: [gunicorn, --bind, "0.0.0.0:8000", --workers, "2", "web:app"]
+          command: [gunicorn, --bind, "[::]:8000", --workers, "2", "web:app"]
           env:
             - name: CACHE_SECRET
               valueFrom: {secretKeyRef: {name: cache, key: secret}}
