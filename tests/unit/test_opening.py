@@ -193,6 +193,13 @@ def test_a_cache_does_not_show_its_secret() -> None:
     assert SECRET not in f"{opened!r} {config_of(CLUSTER, secret=SECRET)!r}"
 
 
+def test_an_address_of_either_family_may_have_brackets() -> None:
+    """A manifest cannot know the family of its pod's address."""
+    opened = cache.open("client://[10.0.0.1]:7400,[fd00::1]:7400/users")
+
+    assert ("10.0.0.1:7400", "[fd00::1]:7400") == opened.config.peers
+
+
 def test_a_client_has_seeds_and_a_map(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its options are those that are not about being a member."""
     monkeypatch.setenv("SECRET", SECRET)
