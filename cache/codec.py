@@ -101,11 +101,6 @@ def total_size(values: Sequence[bytes | None], /) -> int:
     return sum(map(len, filter(None, values)))
 
 
-def largest_size(values: Sequence[bytes | None], /) -> int:
-    """Return the greatest length among encoded keys or values, or 0."""
-    return max(map(len, filter(None, values)), default=0)
-
-
 def decode_items(
     keys: Sequence[K], encoded: Sequence[bytes | None], decode: Callable[[bytes], object], /
 ) -> dict[K, object]:

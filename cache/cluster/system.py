@@ -12,7 +12,6 @@ from cache.clock import SystemClock
 from cache.cluster.config import TlsConfig
 from cache.cluster.discovery.siblings import clock_origin
 from cache.cluster.environment import Environment
-from cache.cluster.transport.base import StreamPaths
 from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.sockets import SocketTransport
 from cache.metrics import Metrics
@@ -25,7 +24,6 @@ def system_environment(
     *,
     tls: TlsConfig | None = None,
     metrics: Metrics | None = None,
-    paths: StreamPaths | None = None,
     ports: Sequence[int] = (),
     resolver: Resolver | None = None,
 ) -> Environment:
@@ -35,7 +33,7 @@ def system_environment(
         clock_origin=clock_origin(),
         seed=_entropy,
         transport=partial(
-            SocketTransport, tls=tls, metrics=metrics, paths=paths, ports=ports, resolver=resolver
+            SocketTransport, tls=tls, metrics=metrics, ports=ports, resolver=resolver
         ),
         storage=_storage,
         kept_name=_kept_name,

@@ -97,8 +97,6 @@ class OnHost:
         store = HostStore(
             self.folder, member, clock=environment.clock, session_ttl=config.session_ttl
         )
-        if self.simulated is None:
-            environment = system_environment(paths=store)
         settings = ClusterConfig.local(secret=await store.prepare())
         return Opened(member, store, environment, OwnNetwork("", member, environment, settings))
 

@@ -12,6 +12,7 @@ from cache.backends.maps import Maps
 from cache.cluster.client.backend import ClientBackend
 from cache.cluster.client.member import CALL_TIMEOUT, RemoteMember
 from cache.cluster.config import ClusterConfig
+from cache.cluster.config.checks import check_address
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
@@ -135,6 +136,7 @@ class ClusterClient:
 
     def member(self, address: str, *, timeout: float = CALL_TIMEOUT) -> RemoteMember:
         """Return the member at `host:port`, to inspect it, drain it or run map methods on it."""
+        check_address("address", address, port_required=True)
         self._require_open()
         return RemoteMember(self.backend.endpoint().rpc, Address(address), timeout)
 

@@ -238,7 +238,6 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "stores.flushed": ("Queued writes that reached their store.", NORMAL),
     "stores.queue_full": ("Writes rejected, because a write-behind queue was full.",
         "Check the database, or raise `queue_max`."),
-    "streams.unix": ("Connections over Unix sockets.", NORMAL),
     "tls.refused": ("TLS handshakes that failed.", "Check the certificates and their expiry."),
     "topics.appended": ("Messages stored in reliable topics.", NORMAL),
     "topics.delivered": ("Messages handed to subscriptions here.", NORMAL),

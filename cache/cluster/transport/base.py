@@ -26,18 +26,6 @@ ProtocolFactory = Callable[[], asyncio.Protocol]
 """Called once per accepted stream; the same contract as `loop.create_server`."""
 
 
-class StreamPaths(Protocol):
-    """Unix sockets on which members of this host accept streams, besides their addresses."""
-
-    def own(self) -> str | None:
-        """Return the path to listen on, or None for none."""
-        ...
-
-    def of(self, address: Address) -> str | None:
-        """Return the path on which the member at `address` listens, or None when it has none here."""
-        ...
-
-
 class Transport(Protocol):
     """The network of one node: packets and streams on one port."""
 
@@ -80,11 +68,8 @@ def abort_stream(stream: asyncio.Transport) -> None:
 def reset_stream(stream: asyncio.Transport) -> None:
     """Abort a stream by a TCP reset, which also discards the bytes that the kernel has yet to deliver.
 
-    After a plain `abort`, the kernel retransmits them for minutes, so a write could take effect twice:
-
-    1. A cut isolates an owner, and a request to it waits in the caller's kernel.
-    2. The caller retries with the next owner. Later writes follow.
-    3. The cut heals. The old owner applies the request as the newest write, which wins the merge.
+    After a plain `abort`, the kernel retransmits them for minutes, so a request that its caller has long
+    given up could still arrive.
     """
     if not stream.is_closing() and (sock := stream.get_extra_info("socket")) is not None:
         # uvloop closes the socket of a cancelled connect without marking the stream, and raises ValueError.
@@ -96,7 +81,7 @@ def reset_stream(stream: asyncio.Transport) -> None:
 def unacknowledged_bytes(stream: asyncio.BaseTransport) -> int:
     """Return the bytes that the system has yet to deliver for a TCP stream. Only Linux reports them."""
     sock = stream.get_extra_info("socket")
-    if sys.platform != "linux" or sock is None or sock.family == socket.AF_UNIX:
+    if sys.platform != "linux" or sock is None:
         return 0
     import fcntl  # noqa: PLC0415  # Windows lacks these modules.
     import termios  # noqa: PLC0415

@@ -19,14 +19,10 @@ from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import unacknowledged_bytes
 from cache.cluster.transport.handshake import Handshake, HandshakeState, quote
-from cache.cluster.transport.in_place import InPlace
 from cache.cluster.transport.messages import Hello
-from cache.cluster.transport.seals import Opener, Sealer, is_of_same_user, seal_large
+from cache.cluster.transport.seals import Opener, Sealer, seal_large
 from cache.cluster.transport.throughput import Traffic
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_apart
-from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES_MIN, M, OutOfBand, attach
-from cache.cluster.wire.registry import Reply, Request
 from cache.errors import (
     CacheError,
     ConnectionLostError,
@@ -42,16 +38,6 @@ logger = GuardedLogger(__name__)
 
 JOIN_BYTES_MAX: Final = 64 * 1024
 """Bodies and batches above this size are written in pieces, to avoid a copy."""
-
-LOOKED_AT: Final = 64
-"""After a message with large values, this many messages are checked for large values before encoding."""
-
-FREED_BYTES: Final = 4 * 1024 * 1024
-"""Size of a block that is allocated and freed, untouched, when a stream receives its first large body.
-glibc returns free memory to the system above twice the largest block freed so far, initially above 128 KiB.
-Each large value would then cause page faults that cost more than receiving it. Without glibc this has no
-effect. Source: mallopt(3), M_MMAP_THRESHOLD.
-"""
 
 REJECTIONS_MAX: Final = 256
 """Pairs of host and reason that are remembered, so that each causes only one warning."""
@@ -151,8 +137,6 @@ class Connection(asyncio.Protocol):
         self.batch_bytes = 0
         self._received_bytes = self._written_bytes = 0
         """Bytes that were received, or passed to the stream in a batch."""
-        self.looks_at = 0
-        """Number of upcoming messages to check for large values before encoding."""
         self.stream: asyncio.Transport | None = None
         self.gone: asyncio.Future[None] | None = None
         """Resolves when the stream is closed."""
@@ -162,17 +146,12 @@ class Connection(asyncio.Protocol):
         self._is_established = False
         self._may_defer = False
         """Whether received bytes pass `defer` first."""
-        self._in_place: InPlace | None = None
         self._is_private = False
-        """Whether third parties cannot write to the stream: TLS, or a Unix socket within one user."""
+        """Whether third parties cannot write to the stream: TLS protects it."""
         self._is_relayed = False
-        """Whether the stream ends at a relay. Its user or certificate then says nothing about the peer."""
+        """Whether the stream ends at a relay. Its certificate then says nothing about the peer."""
         self._sealer: Sealer | None = None
         self._opener: Opener | None = None
-        self._had_large = False
-        self._out_of_band: list[tuple[int, bytes]] = []
-        """Out-of-band values of the next message."""
-        self._out_of_band_bytes = 0
         self._batch: list[bytes] = []
         self._flush_is_due = False
         self._was_unbatched = True
@@ -211,15 +190,11 @@ class Connection(asyncio.Protocol):
             stream.abort()
             return
         stream.set_write_buffer_limits(high=self._high_water)
-        sock = stream.get_extra_info("socket")
         if (tls := stream.get_extra_info("ssl_object")) is not None:
             # This is the caller's Finished message, which covers the whole TLS handshake (RFC 8446 §4.4.4).
             # The ssl module lacks the binding of RFC 9266.
             self._handshake.binding = tls.get_channel_binding("tls-unique") or b""
             self._is_private = bool(self._handshake.binding)
-        elif sock is not None:
-            self._is_private = is_of_same_user(sock)
-            self._in_place = InPlace(stream, self._parser, on_progress=self._note_progress)
         self.begin(self._handshake)
 
     def begin(self, handshake: Handshake) -> None:
@@ -250,40 +225,6 @@ class Connection(asyncio.Protocol):
                 self._flush()
             else:
                 self._flush_is_due = False
-        if self._parser.body is not None and not self.ended:
-            self._begin_large()
-
-    def _begin_large(self) -> None:
-        """Receive the large body that has begun in place, if the stream supports that."""
-        if not self._had_large:
-            self._had_large = True
-            bytes(FREED_BYTES)
-        if self._in_place is not None:
-            self._in_place.begin()
-
-    def _note_progress(self, size: int) -> None:
-        self.has_received = True
-        self._received_bytes += size
-
-    def take_out_of_band(self, index: int, value: bytes) -> None:
-        """Store an out-of-band value for the next message.
-
-        The stored values may total `limits.frame_bytes_max`, not counting the frame being received.
-        """
-        if len(value) < OUT_OF_BAND_BYTES_MIN:
-            raise RemoteProtocolError(f"an out-of-band value of {len(value)} bytes")
-        self._out_of_band_bytes += frames.HEADER_BYTES + len(value)
-        if self._out_of_band_bytes > self.context.limits.frame_bytes_max:
-            raise RemoteProtocolError(
-                f"a message with {self._out_of_band_bytes} bytes of values (limits.frame_bytes_max)"
-            )
-        self._out_of_band.append((index, value))
-
-    def attached(self, message: M) -> M:
-        """Return `message` with the out-of-band values that preceded it."""
-        out_of_band, self._out_of_band = self._out_of_band, []
-        self._out_of_band_bytes = 0
-        return attach(message, out_of_band)
 
     def eof_received(self) -> None:
         """End the connection, because the peer has closed its side."""
@@ -327,26 +268,6 @@ class Connection(asyncio.Protocol):
         if not self._flush_is_due:
             self._flush_is_due = True
             self.loop.call_soon(self._flush)
-
-    def send_apart(self, kind: int, request_id: int, body: bytes, out_of_band: OutOfBand) -> None:
-        """Add a message to the batch, preceded by its out-of-band values."""
-        for index, value in out_of_band:
-            self._batch.append(frames.encode_header(frames.OUT_OF_BAND, index, len(value)))
-            self._batch.append(value)
-            self.batch_bytes += frames.HEADER_BYTES + len(value)
-        self.send(kind, request_id, body)
-
-    def encode_apart(
-        self, message: Request | Reply, whole: bytes | None
-    ) -> tuple[bytes, OutOfBand]:
-        """Return the encoded message without its large values, and those values.
-
-        `whole` is the complete encoding, if known. Checking for large values slows small messages down, so
-        callers do it only for a message that turned out large, and for the `LOOKED_AT` messages after it.
-        """
-        body, out_of_band = encode_apart(message, whole)
-        self.looks_at = LOOKED_AT if out_of_band else max(self.looks_at - 1, 0)
-        return body, out_of_band
 
     def buffered_bytes(self) -> int:
         """Return how many bytes wait to be written."""
@@ -435,7 +356,6 @@ class Connection(asyncio.Protocol):
         self._flush()  # The last greeting still goes without a seal.
         self._flush_is_due = True  # Restore the flag that the running `data_received` set.
         self._sealer, self._opener = Sealer(own, outer=self._sealer), Opener(peers)
-        self._in_place = None
 
     def _end_rejected(self) -> None:
         handshake = self._handshake
@@ -464,8 +384,7 @@ class Connection(asyncio.Protocol):
         self.ended = True
         self._batch.clear()
         self.batch_bytes = 0
-        self._out_of_band.clear()
-        self._parser.body = None
+        self._parser.clear()
         self.on_end(ending)
 
     def abort(self, stream: asyncio.Transport) -> None:

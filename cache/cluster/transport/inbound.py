@@ -37,7 +37,6 @@ from cache.cluster.wire.messages import (
     CODE_OVERLOADED,
     Failure,
 )
-from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OutOfBand, bytes_of
 from cache.cluster.wire.registry import Reply, fits_reserve
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 from cache.logs import GuardedLogger
@@ -48,7 +47,7 @@ STEP_BYTES: Final = 256
 """Bytes of requests that count as one step of `Turns`."""
 
 AGE_MAX: Final = 50.0
-"""Maximum seconds from sending a request to handling it. `KEPT_SECONDS` of results must cover it."""
+"""Maximum seconds from sending a request to handling it. `REPLY_SECONDS` of results must cover it."""
 
 ECHO_INTERVAL_MIN: Final = 5.0
 """Minimum seconds between two ECHO frames that follow pings."""
@@ -166,8 +165,6 @@ class InboundConnection(Connection):
             self._receive_rare(kind, request_id, body)
             return
         request = decode_request(body)
-        if self._out_of_band:
-            request = self.attached(request)
         self.context.requests.value += 1
         handler = self._handlers.get(type(request))
         if handler is None:
@@ -281,8 +278,7 @@ class InboundConnection(Connection):
                 return
             if self._is_client:
                 # A large request had its turn when it began to arrive. Serving it frees its memory.
-                is_large = self._out_of_band or len(body) > CLIENT_HIGH_WATER
-                if not is_large and not self._turns.admit(self):
+                if len(body) <= CLIENT_HIGH_WATER and not self._turns.admit(self):
                     self._held = [(kind, request_id, body), *rest]
                     break
                 self._turns.charge(self, 1 + len(body) // STEP_BYTES)
@@ -292,11 +288,6 @@ class InboundConnection(Connection):
             if self.congested or self._deferred:
                 self._held = list(rest)
                 break
-        if self._is_client:
-            self._regulate()
-
-    def _note_progress(self, size: int) -> None:
-        super()._note_progress(size)
         if self._is_client:
             self._regulate()
 
@@ -346,10 +337,7 @@ class InboundConnection(Connection):
 
     def held_bytes(self) -> tuple[int, int]:
         """Return the bytes of an unfinished large request, and the bytes of unsent replies."""
-        body = self._parser.body
-        return self._out_of_band_bytes + (
-            0 if body is None else body.received
-        ), self.buffered_bytes()
+        return self._parser.held_bytes, self.buffered_bytes()
 
     def is_awaited(self) -> bool:
         """Return whether this member waits for the peer to send or to read."""
@@ -371,8 +359,6 @@ class InboundConnection(Connection):
             self._send_echo(ECHO_INTERVAL_MIN)
         elif kind == frames.ECHO and self._echoes:
             self._proven_at = self._echoes.pop(0)
-        elif kind == frames.OUT_OF_BAND:
-            self.take_out_of_band(request_id, body)
         else:
             raise RemoteProtocolError(f"frame of kind {kind} from the calling side")
 
@@ -380,8 +366,6 @@ class InboundConnection(Connection):
         if request_id:
             raise RemoteProtocolError(f"a one-way message has the request id {request_id}")
         message = decode_one_way(body)
-        if self._out_of_band:
-            message = self.attached(message)
         handler = self._one_way_handlers.get(type(message))
         if handler is None:
             self.context.one_way_unserved.add()
@@ -438,12 +422,8 @@ class InboundConnection(Connection):
         if self.ended:
             return
         try:
-            out_of_band: OutOfBand = ()
-            body = None if self.looks_at else encode_message(reply)
-            if body is None or len(body) >= OUT_OF_BAND_BYTES:
-                body, out_of_band = self.encode_apart(reply, body)
-            size = len(body) + bytes_of(out_of_band) if out_of_band else len(body)
-            if size > self._body_bytes_max:
+            body = encode_message(reply)
+            if (size := len(body)) > self._body_bytes_max:
                 limit = self._body_bytes_max
                 raise CodecError(f"a reply is over limits.frame_bytes_max: {size} > {limit}")
         except CodecError as error:
@@ -453,10 +433,7 @@ class InboundConnection(Connection):
         is_counted = self._is_client and size > SMALL_BYTES
         if is_counted and not self._admit_reply(request_id, reply, size, may_wait=may_wait):
             return
-        if out_of_band:
-            self.send_apart(frames.REPLY, request_id, body, out_of_band)
-        else:
-            self.send(frames.REPLY, request_id, body, is_lone=not self._waiting_count)
+        self.send(frames.REPLY, request_id, body, is_lone=not self._waiting_count)
         if is_counted:
             self._turns.charge(self, size // COPIED_STEP_BYTES)
             self._backlog.count(self)

@@ -28,7 +28,6 @@ from cache.cluster.transport.throughput import Throughput
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_reply, encode_message
 from cache.cluster.wire.messages import Failure
-from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OutOfBand, bytes_of
 from cache.cluster.wire.registry import OneWayMessage, Reply, Request, fits_reserve
 from cache.errors import (
     CacheError,
@@ -65,10 +64,6 @@ CONGESTION_BYTES: Final = 1024 * 1024
 
 class ReroutedError(ConnectionLostError):
     """The route of a link was lost or replaced. This is no evidence against the peer."""
-
-
-class StalledLinkError(OverloadedError):
-    """A message was not sent, because the link is full and its peer does not respond."""
 
 
 class UnresponsivePeerError(UnavailableError):
@@ -120,10 +115,10 @@ class Link(Connection):
         """Whether the member that responds at this address advertises a different one, or none yet."""
         self._opened: asyncio.Future[None] | None = None
         self._connecting: asyncio.Task[None] | None = None
-        self._pending: dict[int, tuple[asyncio.Future[Reply], float, bool, Request]] = {}
-        """Calls that wait for their responses: future, deadline, the `is_patient` flag and request."""
-        self._unsent: dict[int, tuple[bytes, OutOfBand, bool]] = {}
-        """Calls that wait for the handshake: body, out-of-band values and the `anybody` flag."""
+        self._pending: dict[int, tuple[asyncio.Future[Reply], float]] = {}
+        """Calls that wait for their responses, with their deadlines."""
+        self._unsent: dict[int, tuple[bytes, bool]] = {}
+        """Calls that wait for the handshake: the body and the `anybody` flag."""
         self._unsent_one_way: list[bytes] = []
         self._unsent_bytes = 0
         self._one_way_count = 0
@@ -179,24 +174,12 @@ class Link(Connection):
 
     # -- calls -------------------------------------------------------------------------------------
 
-    @property
-    def is_waiting(self) -> bool:
-        """Whether any call waits for its response."""
-        return bool(self._pending)
-
     def call(
-        self,
-        request: Request,
-        deadline: float,
-        now: float,
-        *,
-        anybody: bool,
-        is_patient: bool = False,
+        self, request: Request, deadline: float, now: float, *, anybody: bool
     ) -> asyncio.Future[Reply]:
         """Send a request, or queue it until the handshake is complete.
 
         With `anybody`, the request may go to a member that advertises another address.
-        A call that `is_patient` outlasts its deadline for as long as the link is busy.
 
         Raises:
             UnavailableError: the peer advertises another address, and `anybody` is False.
@@ -205,21 +188,14 @@ class Link(Connection):
         """
         if self.is_elsewhere and not anybody:
             self._reject_elsewhere()
-        out_of_band: OutOfBand = ()
-        body = None if self.looks_at else encode_message(request)
-        if body is None or len(body) >= OUT_OF_BAND_BYTES:
-            body, out_of_band = self.encode_apart(request, body)
-        size = len(body) + bytes_of(out_of_band) if out_of_band else len(body)
-        waiting = len(self._pending)
-        self._admit(request, size, waiting, now)
+        body, waiting = encode_message(request), len(self._pending)
+        self._admit(request, len(body), waiting, now)
         future: asyncio.Future[Reply] = self.loop.create_future()
         self._last_id = request_id = self._last_id + 1
-        self._pending[request_id] = (future, deadline, is_patient, request)
+        self._pending[request_id] = future, deadline
         if not self._open:
-            self._unsent[request_id] = body, out_of_band, anybody
-            self._unsent_bytes += size
-        elif out_of_band:
-            self.send_apart(frames.REQUEST, request_id, body, out_of_band)
+            self._unsent[request_id] = body, anybody
+            self._unsent_bytes += len(body)
         else:
             self.send(frames.REQUEST, request_id, body, is_lone=not waiting)
         return future
@@ -251,19 +227,9 @@ class Link(Connection):
         self.abandon()
         raise self._error(UnavailableError, ELSEWHERE)
 
-    def _overload(self, reason: str, now: float) -> OverloadedError:
-        """Count a message for which this link has no room, and return its error.
-
-        The link pings at once, because the caller may give up before `SILENCE_BEFORE_PING` has passed.
-        """
+    def _overload(self, reason: str) -> CacheError:
         self.context.overloads.add()
-        if self._open and self._pinged_at is None:
-            self._probe(now)
-        # A healthy peer that holds long polls gets pings, too, and needs a round trip to respond.
-        allowed = self._response_time()
-        is_ping_recent = self._pinged_at is not None and now - self._pinged_at < allowed
-        kind = StalledLinkError if self.is_unresponsive and not is_ping_recent else OverloadedError
-        return kind(f"{self.address}: {reason}")
+        return self._error(OverloadedError, reason)
 
     def _admit(self, message: Request | OneWayMessage, size: int, waiting: int, now: float) -> None:
         """Check a message against the limits. On an idle link, start to measure the peer's silence."""
@@ -275,13 +241,13 @@ class Link(Connection):
             )
         limit = self._in_flight_max
         if waiting >= limit and not fits_reserve(message, waiting, limit):
-            raise self._overload(f"{waiting} messages are pending (limits.in_flight_max)", now)
+            raise self._overload(f"{waiting} messages are pending (limits.in_flight_max)")
         buffered = self.buffered_bytes() if self.congested else self.batch_bytes
         buffered += self._unsent_bytes
         # A half-empty buffer takes any message, because a large value could otherwise never be replicated.
         if buffered + size > self._buffer_bytes_max and 2 * buffered > self._buffer_bytes_max:
             raise self._overload(
-                f"{buffered} bytes wait to be written (limits.send_buffer_bytes_max)", now
+                f"{buffered} bytes wait to be written (limits.send_buffer_bytes_max)"
             )
         if not self._pending and not self._overdue and self._arrived_count == self._one_way_count:
             self._last_contact_at = now
@@ -311,13 +277,13 @@ class Link(Connection):
         now = self.context.clock.monotonic()
         for request_id in [one for one in self._unsent if self._pending[one][1] <= now]:
             self._time_out(request_id)  # After a pause, the link may open before the next sweep.
-        for request_id, (body, out_of_band, anybody) in self._unsent.items():
+        for request_id, (body, anybody) in self._unsent.items():
             if self.is_elsewhere and not anybody:
-                future, *_ = self._pending.pop(request_id)
+                future, _ = self._pending.pop(request_id)
                 if not future.done():
                     future.set_exception(self._error(UnavailableError, ELSEWHERE))
             else:
-                self.send_apart(frames.REQUEST, request_id, body, out_of_band)
+                self.send(frames.REQUEST, request_id, body)
         if self.is_elsewhere:
             self._drop_one_way()
         for body in self._unsent_one_way:
@@ -335,8 +301,6 @@ class Link(Connection):
                 self._receive_rare(kind, request_id, body)
                 continue
             reply = decode_reply(body)
-            if self._out_of_band:
-                reply = self.attached(reply)
             entry = self._pending.pop(request_id, None)
             if entry is None or entry[0].done():
                 self.context.late_replies.add()
@@ -352,8 +316,6 @@ class Link(Connection):
         elif kind == frames.ECHO and self._echoes_allowed + self._last_id > 0:
             self._echoes_allowed -= 1
             self.send(frames.ECHO, 0, b"")
-        elif kind == frames.OUT_OF_BAND:
-            self.take_out_of_band(request_id, body)
         else:
             raise RemoteProtocolError(f"frame of kind {kind} from the serving side")
 
@@ -365,9 +327,7 @@ class Link(Connection):
         over: list[int] = []
         if self._pending:
             self.throughput.measure(now, self.traffic())
-        busy_until = self.throughput.busy_until
-        for request_id, (future, own_deadline, is_patient, _) in self._pending.items():
-            deadline = max(own_deadline, busy_until) if is_patient else own_deadline
+        for request_id, (future, deadline) in self._pending.items():
             if deadline <= now or future.done():
                 over.append(request_id)
             elif deadline < soonest:
@@ -379,45 +339,11 @@ class Link(Connection):
             self._watch_silence(now)
         return min(soonest, now + SILENCE_BEFORE_PING) if is_one_way_pending else soonest
 
-    def fail_if_silent(self, is_doubtful: Callable[[Address, Request], bool], now: float) -> bool:
-        """Fail the calls that satisfy `is_doubtful` if the peer has missed a ping. Otherwise ping it.
-
-        Returns:
-            Whether such calls are still pending.
-        """
-        doubtful = {
-            request_id: future
-            for request_id, (future, *_, request) in self._pending.items()
-            if not future.done() and is_doubtful(self.address, request)
-        }
-        if not doubtful:
-            return False
-        if self._open and (self._pinged_at is None or self.has_received):
-            self._probe(now)
-        if self._pinged_at is not None and now - self._pinged_at < self._response_time():
-            return True
-        for request_id, future in doubtful.items():
-            kind = UnavailableError if request_id in self._unsent else ReroutedError
-            future.set_exception(self._error(kind, "another member has taken over"))
-            self._time_out(request_id)
-        return False
-
-    def _response_time(self) -> float:
-        """Return the seconds in which a healthy peer responds to a ping."""
-        return self.round_trip + SILENCE_BEFORE_SEARCH
-
-    def _probe(self, now: float) -> None:
-        """Ping the peer before `SILENCE_BEFORE_PING` has passed, and watch for its response."""
-        self._pinged_at, self.has_received = now, False
-        self._search_at = now + SILENCE_BEFORE_PING + self.round_trip + SILENCE_BEFORE_SEARCH
-        self.ping()
-
     def _time_out(self, request_id: int) -> None:
-        future, *_ = self._pending.pop(request_id)
+        future, _ = self._pending.pop(request_id)
         unsent = self._unsent.pop(request_id, None)
         if unsent is not None:
-            body, out_of_band, _ = unsent
-            self._unsent_bytes -= len(body) + bytes_of(out_of_band)
+            self._unsent_bytes -= len(unsent[0])
         else:
             self._overdue = True
         if future.done():  # cancelled by its caller, or failed
@@ -513,11 +439,11 @@ class Link(Connection):
         is_rejected = ending.unsent is JoinRefusedError or (
             ending.unsent is OverloadedError and self._handshake.is_member
         )
-        for request_id, (future, *_) in pending.items():
+        for request_id, (future, _) in pending.items():
             if not future.done():
                 kind = ending.sent
                 if request_id in self._unsent:
-                    _, _, anybody = self._unsent[request_id]
+                    _, anybody = self._unsent[request_id]
                     # A rejection is not authenticated. It shows only that the member is out of reach.
                     kind = UnavailableError if is_rejected and not anybody else ending.unsent
                 future.set_exception(self._error(kind, ending.text))

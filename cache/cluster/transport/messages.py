@@ -18,7 +18,7 @@ class Hello(WireMessage, frozen=True, tag=1):
     protocol_version: int
     cluster_name: str
     partition_count: int
-    """0 from a client that has no table yet."""
+    """0 from a client."""
     member: str
     """Id of the calling member, or "" for a client that is not a member."""
     address: str

@@ -88,8 +88,6 @@ class RpcEndpoint:
     ) -> None:
         self.address: Address | None = None
         """Advertised address, set by the node once it is bound."""
-        self.partition_count = config.partition_count if member else 0
-        """The count that new connections require. A client sets it from its first table."""
         self.in_flight_max = config.limits.in_flight_max
         self.frame_bytes_max = config.limits.frame_bytes_max
         self.guard: LoopGuard | None = None
@@ -98,8 +96,6 @@ class RpcEndpoint:
         """Called with an address when a connection to it is refused by the operating system."""
         self.on_lost: Callable[[Address], None] | None = None
         """Called with the address when an open link to it broke: a hint, not a proof."""
-        self.on_unresponsive: Callable[[Address], None] = lambda address: None
-        """Called repeatedly with an address whose response to a ping or a handshake is overdue."""
         self.on_client_gone: list[Callable[[Peer], None]] = []
         """Called when the connection of a client has ended."""
         self.serve_traced: (
@@ -145,11 +141,6 @@ class RpcEndpoint:
     ) -> None:
         """Serve requests of one type. The handler runs on the loop, and its exceptions go to the caller."""
         assert message_type not in self._handlers, f"{message_type.__name__} has a handler already"
-        self._handlers[message_type] = handler
-
-    def replace_handler(self, message_type: type, handler: Handler) -> None:
-        """Give a registered request type another handler, also on the open connections."""
-        assert message_type in self._handlers, f"{message_type.__name__} has no handler"
         self._handlers[message_type] = handler
 
     def register_one_way(self, message_type: type[M], handler: Callable[[M, Peer], None]) -> None:
@@ -225,11 +216,8 @@ class RpcEndpoint:
     def _end_replaced(self, connection: InboundConnection) -> None:
         """End the connections that the caller has replaced.
 
-        Otherwise a write could take effect twice:
-
-        1. A request waits in a paused relay, or on a slow link.
-        2. Its caller retries on another route and gets a response. The owner discards the result.
-        3. The first request arrives.
+        Otherwise a request that waits in a paused relay, such as a `clear`, could arrive after its own
+        repetition on another route, and after the calls that followed that.
         """
         for other in list(self._inbound):
             if other.series == connection.series and other is not connection:
@@ -253,13 +241,11 @@ class RpcEndpoint:
         *,
         timeout: float,
         anybody: bool = False,
-        is_patient: bool = False,
     ) -> asyncio.Future[Reply]:
         """Send `request` to the member at `to`. The future settles within approximately `timeout` seconds.
 
         A call fails at once if the target is dead or a different member responds at `to`. `anybody`
         turns both checks off, for finding members and for probing whether a dead one is back.
-        A call that `is_patient` does not time out while its link is busy; see `throughput.py`.
 
         The future never returns a `Failure`. It raises the handler's error, or:
             UnavailableError: not sent, because no connection opened in time, the member is dead, or a
@@ -286,7 +272,7 @@ class RpcEndpoint:
             link = self._links.get(to)
             if link is None:
                 link = self._connect(to)
-            future = link.call(request, deadline, now, anybody=anybody, is_patient=is_patient)
+            future = link.call(request, deadline, now, anybody=anybody)
         except CacheError as error:
             future = asyncio.get_running_loop().create_future()
             future.set_exception(error)
@@ -328,20 +314,9 @@ class RpcEndpoint:
         """Return whether a link reaches the member that advertises `to`, and awaits no response to a ping."""
         return (link := self._links.get(to)) is not None and not link.is_unresponsive
 
-    def fail_if_silent(self, is_doubtful: Callable[[Address, Request], bool]) -> bool:
-        """Call `Link.fail_if_silent` on all links; return whether doubtful calls are still pending."""
-        now = self._clock.monotonic()
-        waiting = [link.fail_if_silent(is_doubtful, now) for link in list(self._links.values())]
-        return any(waiting)
-
     def connected(self) -> set[bytes]:
         """Return the `Peer.nonce` of each caller that is connected."""
         return {connection.peer.nonce for connection in self._inbound}
-
-    def open_link(self, to: Address) -> object | None:
-        """Return the identity of the open link to `to`, or None. Only an open link keeps calls in order."""
-        link = self._links.get(to)
-        return link if link is not None and link.is_open else None
 
     def flush(self, to: Address) -> None:
         """Write the calls to `to` now, for a caller that has already batched an iteration's requests."""
@@ -415,7 +390,7 @@ class RpcEndpoint:
         """Return the handshake of a stream to `to`, or with None of an accepted one."""
         hello = new_hello(
             cluster_name=self._config.cluster_name,
-            partition_count=self.partition_count,
+            partition_count=self._config.partition_count if self._member else 0,
             member=self._member or "",
             address=self.address or "",
             nonce=self._rng.randbytes(NONCE_BYTES),
@@ -525,7 +500,6 @@ class RpcEndpoint:
         for link in list(self._links.values()):
             soonest = min(soonest, link.sweep(now))
             if link.is_search_due(now):
-                self.on_unresponsive(link.address)
                 self.detours.search(link)
         if soonest < math.inf:
             self._arm_sweep(now, soonest)

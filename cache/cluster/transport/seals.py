@@ -8,15 +8,13 @@ A stream is cut into records:
 
 Because a tag covers everything before it, a record that was changed, left out, repeated or moved does not
 verify. Each direction of each stream has a key of its own (`Handshake.stream_keys`). Nothing is
-encrypted. A large payload enters the tag as its BLAKE3 digest. Pure, except for `is_of_same_user`.
+encrypted. A large payload enters the tag as its BLAKE3 digest. Pure.
 """
 
 from __future__ import annotations
 
 import hashlib
 import hmac
-import os
-import socket
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -35,22 +33,6 @@ PAYLOAD_BYTES_MAX: Final = 128 * 1024
 
 LARGE_PAYLOAD_BYTES: Final = 2048
 """Smallest payload that enters the tag as a digest. From this size on, BLAKE3 is faster than BLAKE2b."""
-
-CREDENTIALS: Final = struct.Struct("3i")
-"""Linux's `struct ucred`: process, user and group of the other side of a Unix socket."""
-
-
-def is_of_same_user(stream: socket.socket) -> bool:
-    """Return whether a stream is a Unix socket to a process of the same user.
-
-    The kernel verifies this, and no other user can write to such a stream. Always False on systems without
-    `SO_PEERCRED`.
-    """
-    if stream.family != getattr(socket, "AF_UNIX", None) or not hasattr(socket, "SO_PEERCRED"):
-        return False
-    credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, CREDENTIALS.size)
-    _, user, _ = CREDENTIALS.unpack(credentials)
-    return bool(user == os.geteuid())
 
 
 def _hash_record(running: hashlib.blake2b, length: bytes, payload: bytes | memoryview) -> bytes:

@@ -1,8 +1,7 @@
 """Real sockets: UDP packets and TCP streams on one port number, on any event loop.
 
-Streams within one host may use Unix sockets (`StreamPaths`), with the same bytes, including TLS. If that
-fails, TCP is tried and its result counts. With TLS (`tls.py`), a stream reaches its protocol only after the
-certificates are verified. Packets always use plain UDP.
+With TLS (`tls.py`), a stream reaches its protocol only after the certificates are verified. Packets always
+use plain UDP.
 
 Threads resolve host names. Packets to an unresolved name wait in a short queue, and overflow is dropped.
 """
@@ -24,7 +23,7 @@ from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import within_descriptors
-from cache.cluster.transport.base import PacketHandler, ProtocolFactory, StreamPaths, abort_stream
+from cache.cluster.transport.base import PacketHandler, ProtocolFactory, abort_stream
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.tls import TlsContexts
@@ -98,8 +97,7 @@ class SocketTransport:
     Args:
         bind: address to listen on, `host:port`. Port 0 chooses a port that is free for TCP and UDP.
         tls: certificates for streams, or None for plain streams.
-        metrics: counts failed TLS handshakes (`tls.refused`) and streams to Unix sockets (`streams.unix`).
-        paths: Unix sockets of the members on this host, if any.
+        metrics: counts failed TLS handshakes (`tls.refused`).
         ports: candidates for port 0. By default the system chooses.
         resolver: resolves the hosts of outgoing streams. By default the transport has its own.
     """
@@ -112,7 +110,6 @@ class SocketTransport:
         *,
         tls: TlsConfig | None = None,
         metrics: Metrics | None = None,
-        paths: StreamPaths | None = None,
         ports: Sequence[int] = (),
         resolver: Resolver | None = None,
     ) -> None:
@@ -122,10 +119,7 @@ class SocketTransport:
         self._tls_config = tls
         self._tls: TlsContexts | None = None
         self._metrics = metrics if metrics is not None else Metrics()
-        self._paths = paths
-        self._own_path: str | None = None
         self._server: asyncio.Server | None = None
-        self._unix_server: asyncio.Server | None = None
         self._packets: _Packets | None = None
         self._streams: dict[asyncio.Transport, None] = {}
         self._handshakes: dict[socket.socket, None] = {}
@@ -204,7 +198,6 @@ class SocketTransport:
             server.close()
             raise
         self._server = server
-        await self._bind_path(on_stream)
         return format_address(host, bound)
 
     def _accept_tls(
@@ -239,30 +232,13 @@ class SocketTransport:
         with suppress(OSError):
             accepted.shutdown(socket.SHUT_RDWR)  # The event loop owns the socket, and closes it.
 
-    async def _bind_path(self, on_stream: ProtocolFactory) -> None:
-        """Also accept streams on a Unix socket, if possible."""
-        path = self._paths.own() if self._paths is not None else None
-        if path is None:
-            return
-        secured = {} if self._tls is None else _secured(self._tls.server)
-        factory = partial(_Tracker, self._track, on_stream)
-        loop = asyncio.get_running_loop()
-        try:
-            server = await loop.create_unix_server(factory, path, start_serving=False, **secured)
-            self._unix_server = await serve(server)
-            os.chmod(path, 0o600)  # noqa: PTH101  (its folder is private already)
-        except OSError as error:
-            logger.warning("transport.no_unix_socket path=%s error=%s", path, error)
-            return
-        self._own_path = path
-
     def send_packet(self, to: Address, payload: bytes) -> None:
         """Send one packet, best effort: never blocks, never raises for an unreachable peer."""
         if self._packets is not None:
             self._packets.send(self._resolver.route(to), payload)
 
     async def connect(self, to: Address, protocol_factory: ProtocolFactory) -> asyncio.Transport:
-        """Open a stream to `to`: to its Unix socket, or else to each address of its host in turn.
+        """Open a stream to `to`: to each address of its host in turn.
 
         Raises:
             ConnectionRefusedError: nobody listens there, at any address of the host.
@@ -283,9 +259,6 @@ class SocketTransport:
             protocol = protocol_factory()  # Before TLS, so the caller learns that somebody listens.
             return _Tracker(self._track, lambda: protocol)
 
-        near = await self._connect_by_path(to, factory, secured)
-        if near is not None:
-            return near
         other_error: OSError | None = None
         answer = await self._resolver.resolve(host)
         for where in answer.hosts:
@@ -305,32 +278,11 @@ class SocketTransport:
             raise OSError(f"DNS gives no address for {host}, and nobody listens at its last one")
         raise other_error or refused
 
-    async def _connect_by_path(
-        self,
-        to: Address,
-        factory: ProtocolFactory,
-        secured: dict[str, Any],  # Any: arguments of the event loop
-    ) -> asyncio.Transport | None:
-        path = self._paths.of(to) if self._paths is not None else None
-        if path is None:
-            return None
-        loop = asyncio.get_running_loop()
-        try:
-            transport, _ = await loop.create_unix_connection(factory, path, **secured)
-        except OSError as error:
-            logger.debug("transport.unix_failed path=%s error=%s", path, error)
-            return None
-        self._metrics.counter("streams.unix").add()
-        return transport
-
     async def close(self) -> None:
         """Stop listening and abort every stream; idempotent."""
         self._closed = True
-        servers = [server for server in (self._server, self._unix_server) if server is not None]
-        self._server = self._unix_server = None
-        packets, self._packets = self._packets, None
-        if self._own_path is not None:
-            _remove(self._own_path)
+        servers = [] if self._server is None else [self._server]
+        packets, self._packets, self._server = self._packets, None, None
         if packets is not None:
             packets.close()
         for accepted in list(self._handshakes):
@@ -354,15 +306,14 @@ class SocketTransport:
         self._closed = True
         held: list[HasDescriptor] = [*self._handshakes]
         self._handshakes, self._scope = {}, Scope("tls")
-        for server in (self._server, self._unix_server):
-            if server is not None:
-                held.extend(server.sockets)
+        if self._server is not None:
+            held.extend(self._server.sockets)
         if self._packets is not None:
             held.extend(self._packets.sockets())
         held.extend(stream.get_extra_info("socket") for stream in self._streams)
         let_go(held)
-        self._inherited += [self._server, self._unix_server, self._packets, *self._streams, *held]
-        self._server = self._unix_server = self._packets = self._own_path = None
+        self._inherited += [self._server, self._packets, *self._streams, *held]
+        self._server = self._packets = None
         self._streams.clear()
 
     def _track(self, stream: asyncio.Transport) -> None:
@@ -373,11 +324,6 @@ class SocketTransport:
         if len(self._streams) >= self._prune_at:
             self._streams = {s: None for s in self._streams if not s.is_closing()}
             self._prune_at = max(64, 2 * len(self._streams))
-
-
-def _remove(path: str) -> None:
-    with suppress(OSError):
-        os.unlink(path)  # noqa: PTH108
 
 
 async def _connect_socket(ip: str, port: int) -> socket.socket:
@@ -456,8 +402,6 @@ class _Secured(asyncio.Protocol):
 
 def tune(tcp: socket.socket) -> None:
     """Send small frames at once, and notice in a few minutes that a host is gone."""
-    if tcp.family not in (socket.AF_INET, socket.AF_INET6):
-        return  # A Unix socket does both by itself.
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):

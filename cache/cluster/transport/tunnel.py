@@ -3,7 +3,7 @@
 The caller names the member in its handshake with the relay. It then makes a second handshake through the
 tunnel, so the two ends authenticate each other and every byte. TLS covers each of the two streams separately.
 
-The onward stream carries the relay's user or certificate. Two rules keep others from borrowing them:
+The onward stream carries the relay's certificate. Two rules keep others from borrowing it:
 
 1. The relay passes on only bytes that the caller has tagged for it, if the cluster has a secret.
 2. The relay begins the onward stream with a RELAYED frame, so the member never treats it as private.

@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 
 from cache.cluster.wire.messages import exact_decoder
-from cache.cluster.wire.out_of_band import OutOfBand, detach
 from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
 from cache.errors import CodecError
 
@@ -29,20 +28,6 @@ def encode_message(message: Request | Reply | OneWayMessage | Greeting) -> bytes
         return _ENCODER.encode(message)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise CodecError(f"{type(message).__name__} cannot be encoded: {error}") from error
-
-
-def encode_apart(message: Request | Reply, whole: bytes | None = None) -> tuple[bytes, OutOfBand]:
-    """Return the encoded message without its large values, and those values, which are not copied.
-
-    `whole` is the complete encoding, if known. It is reused if the message has no large values.
-
-    Raises:
-        CodecError: a field cannot be encoded.
-    """
-    rest, out_of_band = detach(message)
-    if whole is not None and not out_of_band:
-        return whole, out_of_band
-    return encode_message(rest), out_of_band
 
 
 decode_request: Final[Callable[[bytes], Request]] = exact_decoder(

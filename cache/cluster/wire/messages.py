@@ -3,18 +3,15 @@
 Each feature defines its messages in its own `messages.py`, and `registry.py` collects them.
 
 Each message is a typed MessagePack array. Decoding checks the type of every field, so a handler never sees a
-malformed message. Values are opaque bytes. Times to live are sent as seconds remaining (`NEVER` = no expiry),
-never as instants. A version is the pair (`hlc`, `origin`): a hybrid logical clock timestamp and the 32-bit
-hash of the member that assigned it.
+malformed message. Values are opaque bytes.
 
 Tags never change. A changed meaning gets a new tag and a new `PROTOCOL_VERSION`.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
@@ -25,52 +22,14 @@ T = TypeVar("T")
 PROTOCOL_VERSION: Final = 5
 """Raise it with every change of the wire. A test pins the schema of each version."""
 
-NEVER: Final = -1.0
-"""Seconds remaining of an entry that does not expire. In a write request it means that no time to live is
-given, so the owner applies the map's policy.
-"""
-
-ENDLESS: Final = math.inf
-"""In a request to write: the entry does not expire, whatever the map's policy says."""
-
-SecondsRemaining = Annotated[float, msgspec.Meta(ge=NEVER)]
-"""A time to live. The lower bound also rejects NaN, with which an entry would never expire."""
-
-VersionPart = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-"""One component of a version: `hlc` or `origin`."""
-
-OPERATION_MAX: Final = 2**63 - 1
-
-Operation = Annotated[int, msgspec.Meta(ge=0, le=OPERATION_MAX)]
-"""Id that all attempts of an operation share. 0 marks an operation that is safe to repeat.
-
-A request's `over` field promises that the caller will not retry any operation with a lower id. Members then
-discard the stored results of those operations.
-"""
-
-Ordinal = Annotated[int, msgspec.Meta(ge=0, le=2**32)]
-"""Zero-based position in a batch."""
-
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=86_400)]
 """A finite duration to wait."""
-
-
-Ahead = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]
-"""Finite seconds between two wall clocks, or since the Unix epoch."""
 
 
 class WireMessage(
     msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True
 ):
     """Base of all messages: an immutable typed array."""
-
-
-def require_equal_lengths(*columns: list[Any]) -> None:  # Any: only their lengths matter
-    """Reject columns of different lengths. During decoding, this makes the message malformed."""
-    count = len(columns[0])
-    for other in columns:
-        if len(other) != count:
-            raise ValueError(f"columns of {[len(column) for column in columns]} entries")
 
 
 class Failure(WireMessage, frozen=True, tag=10):

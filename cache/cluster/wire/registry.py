@@ -1,7 +1,6 @@
 """Collects the messages of all features into the unions that a connection decodes. Pure.
 
-A new message needs an unused tag and a place in one of these unions. A new request also needs a row in
-`tests/unit/cluster/wire/test_request_kinds.py`.
+A new message needs an unused tag and a place in one of these unions.
 """
 
 from __future__ import annotations
@@ -71,14 +70,14 @@ from cache.cluster.wire.messages import Done, Failure
 OneWayMessage = RaftEnvelope | ReplicaGone | LeaderElected | Nudge
 """One-way messages. They get no reply, and are lost if the link is down."""
 
-Internal = (StreamPing | PushPull | CallBack | CompareMembers) | (
+Internal = (StreamPing | PushPull | CallBack | CompareMembers | FetchRoutes) | (
     Gather | Store | Commit | Renew | Replicate | Reconcile
 )
 """The requests of membership, placement and replication. They have a reserve, see `fits_reserve`."""
 
 Request = (
     Internal
-    | (Read | Run | Watch | FetchRoutes)
+    | (Read | Run | Watch)
     | (FindGroup | KnowGroup | DiscardGroup | ReserveMember | EnlistReplica | OfferGroup)
     | (CallGroup | QueryGroup | Call | CallShard | Inspect | Drain)
     | (LocateGroup | RelayToLeader | GiveUpGroup | CallWorker | TakeCalls | FinishCall | FindDead)

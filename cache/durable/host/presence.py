@@ -1,7 +1,6 @@
 """The files by which the members of a host know of each other. All methods block.
 
     <member>.member   the member's heartbeat, locked while its process runs
-    <member>.sock     its Unix socket
     secret            authenticates the connections between members
 
 The system releases the lock however the process ends, so a death is known at once. A paused process keeps
@@ -56,10 +55,6 @@ class MemberFiles:
         if len(secret) < SECRET_LENGTH_MIN or not secret.strip().isprintable():
             raise ConfigError(f"{path} is damaged; stop all workers, and remove it")
         return secret
-
-    def socket_path(self, member: str) -> Path:
-        """Return the path of a member's Unix socket."""
-        return self._folder / f"{member}.sock"
 
     def beat(self, heartbeat: Heartbeat) -> None:
         """Publish this member's heartbeat, unless it is closed. Create its file if that is missing."""
@@ -120,5 +115,4 @@ class MemberFiles:
             os.close(file)
 
     def _remove(self, member: str) -> None:
-        self.socket_path(member).unlink(missing_ok=True)
         (self._folder / f"{member}{SUFFIX}").unlink(missing_ok=True)

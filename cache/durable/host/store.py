@@ -7,7 +7,6 @@ into that file. The journal holds the grants and the records.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,8 +16,6 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.consistent.shared_log import MOUNTS, NOT_LOCAL, file_system
-from cache.cluster.discovery.siblings import SOCKET_PATH_BYTES_MAX
-from cache.cluster.ids import Address
 from cache.durable.claiming import ClaimingStore, View
 from cache.durable.grants import Claim, Grant
 from cache.durable.host import journal
@@ -44,7 +41,7 @@ MEMBERS: Final = "members"
 
 
 class HostStore(ClaimingStore):
-    """A `Store` in a private folder on a local disk. It also provides the `StreamPaths` of its members.
+    """A `Store` in a private folder on a local disk.
 
     Args:
         member: a name that no other member ever has.
@@ -169,18 +166,3 @@ class HostStore(ClaimingStore):
         if living := await self._run(self._files.living):
             raise ConfigError(f"{len(living)} processes use {self._folder}; stop them first")
         return await self._run(journal.salvage, self._folder)
-
-    # -- streams ---------------------------------------------------------------------------------
-
-    def own(self) -> str | None:
-        """Return the path of this member's socket, or None if that is too long. Streams then use TCP."""
-        return self._socket_of(self._member)
-
-    def of(self, address: Address) -> str | None:
-        """Return the socket of the member at `address`, if it has one."""
-        found = (name for name, offer in self._view.members.items() if offer.address == address)
-        return next(map(self._socket_of, found), None)
-
-    def _socket_of(self, member: str) -> str | None:
-        path = str(self._files.socket_path(member))
-        return path if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX else None

@@ -9,9 +9,9 @@ from random import Random
 from typing import Any, Self
 
 from cache.clock import SystemClock
+from cache.cluster.calls.messages import Read, Run
 from cache.cluster.config import ClusterConfig, LimitsConfig, TlsConfig
 from cache.cluster.ids import Address, MemberId, parse_address
-from cache.cluster.maps.messages import Get
 from cache.cluster.scope import Scope
 from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, derive_key, new_hello
 from cache.cluster.transport.rpc import RpcEndpoint
@@ -23,7 +23,27 @@ from cache.cluster.wire.frames import FrameParser, encode_frame
 from cache.metrics import Metrics
 
 LOOPBACK = Address("127.0.0.1:0")
-GET = Get("m", 1, b"key", False)
+
+
+def get(key):
+    """Return a request that carries a key."""
+    return Read("m", 1, [0], [(key,)])
+
+
+def key_of(request):
+    return request.keys[0][0]
+
+
+def put(value):
+    """Return a request of another type, which carries a value."""
+    return Run(1, 1, [(1, 0.0, value)])
+
+
+def value_of(request):
+    return request.attempts[0][2]
+
+
+GET = get(b"key")
 
 
 class PushedClock(SystemClock):

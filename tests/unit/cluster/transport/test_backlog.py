@@ -7,14 +7,20 @@ from dataclasses import dataclass
 
 import pytest
 
+from cache.cluster.calls.messages import Read, Run, Values
 from cache.cluster.config.limits import KIB, MIB, LimitsConfig
-from cache.cluster.maps.messages import Get, Set, Value
 from cache.cluster.transport.backlog import CHECK_INTERVAL, FULL_TIMEOUT, Backlog
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
 from cache.cluster.wire.messages import Done
 from cache.errors import IndeterminateError
-from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, eventually
+from tests.unit.cluster.transport.support import (
+    GET,
+    Endpoint,
+    Endpoints,
+    eventually,
+    put,
+)
 
 VALUE = bytes(8 * MIB)
 BUDGET = 9 * MIB
@@ -85,15 +91,15 @@ async def test_bursts_over_the_budget_wait_for_room(endpoints: Endpoints) -> Non
     """This holds for replies, and for requests, whose received halves fill the budget."""
     server, held = await endpoints.member(LIMITS), []
 
-    def serve(request: Get | Set, peer: Peer) -> Value | Done:
+    def serve(request: Read | Run, peer: Peer) -> Values | Done:
         held.append(sum(sum(one.held_bytes()) for one in server.rpc._inbound))
-        return Value(VALUE) if isinstance(request, Get) else Done()
+        return Values([VALUE]) if isinstance(request, Read) else Done()
 
-    server.rpc.register(Get, serve)
-    server.rpc.register(Set, serve)
+    server.rpc.register(Read, serve)
+    server.rpc.register(Run, serve)
     clients = [(await connect(endpoints, server))[0] for _ in range(10)]
 
-    for request, reply in ((GET, Value(VALUE)), (Set("m", 1, b"k", VALUE, -1.0, 7), Done())):
+    for request, reply in ((GET, Values([VALUE])), (put(VALUE), Done())):
         calls = [one.rpc.call(server.address, request, timeout=15) for one in 2 * clients]
         assert all(reply == one for one in await asyncio.gather(*calls))
 
@@ -106,7 +112,7 @@ async def test_a_client_that_sends_half_a_frame_is_disconnected(endpoints: Endpo
     server = await endpoints.member({"client_read_timeout": 0.1})
     _, stream = await connect(endpoints, server)
 
-    stream.write(frames.encode_header(frames.REQUEST, 1, 2 * MIB) + bytes(255 * KIB))
+    stream.write(frames.HEADER.pack(2 * MIB, frames.REQUEST, 1) + bytes(255 * KIB))
     await eventually(lambda: any(one.held_bytes()[0] >= 255 * KIB for one in server.rpc._inbound))
     stream.write(bytes(2 * KIB))  # Only the last read exceeds the client's allowance.
 
@@ -117,13 +123,13 @@ async def test_a_client_that_sends_half_a_frame_is_disconnected(endpoints: Endpo
 async def test_awaited_replies_over_the_reserve_fail_one_by_one(endpoints: Endpoints) -> None:
     """The connection stays, and the router retries such calls."""
     server = await endpoints.member(LIMITS)
-    ready: asyncio.Future[Value] = asyncio.get_running_loop().create_future()
-    server.rpc.register(Get, lambda request, peer: ready)
+    ready: asyncio.Future[Values] = asyncio.get_running_loop().create_future()
+    server.rpc.register(Read, lambda request, peer: ready)
     client, _ = await connect(endpoints, server)
     calls = [client.rpc.call(server.address, GET, timeout=15) for _ in range(5)]
     await eventually(lambda: server.count("requests") == 5)
 
-    ready.set_result(Value(VALUE))
+    ready.set_result(Values([VALUE]))
 
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    assert 3 * [Value] + 2 * [IndeterminateError] == [type(one) for one in outcomes]
+    assert 3 * [Values] + 2 * [IndeterminateError] == [type(one) for one in outcomes]

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cache.cluster.maps.messages import Value
+from cache.cluster.calls.messages import Values
 from cache.cluster.system import system_environment
 from cache.cluster.transport.handshake import (
     Handshake,
@@ -191,8 +191,8 @@ def test_proof_of_another_handshake_is_refused() -> None:
     assert later.state is HandshakeState.REJECTED
 
 
-@pytest.mark.parametrize("greeting", [Proof(b""), Done(), Value(None)], ids=str)
-def test_only_a_hello_comes_first(greeting: Proof | Done | Value) -> None:
+@pytest.mark.parametrize("greeting", [Proof(b""), Done(), Values([None])], ids=str)
+def test_only_a_hello_comes_first(greeting: Proof | Done | Values) -> None:
     """Anything else breaks the protocol."""
     _, acceptor = _pair()
 

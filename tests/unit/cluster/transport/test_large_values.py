@@ -1,9 +1,8 @@
-"""Large values between endpoints: out-of-band, received in place, bounded and atomic. On both loops."""
+"""Large values between endpoints: bounded and atomic. On both loops."""
 
 from __future__ import annotations
 
 import asyncio
-import struct
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from pathlib import Path
@@ -12,19 +11,25 @@ from typing import Any
 import pytest
 import trustme
 
+from cache.cluster.calls.messages import Read, Run, Values
 from cache.cluster.config import TlsConfig
-from cache.cluster.maps.messages import Get, GetMany, Many, Set, SetMany, Value
-from cache.cluster.raft.messages import RaftEnvelope
-from cache.cluster.transport.connection import LOOKED_AT, Connection, write_apart
+from cache.cluster.transport.connection import JOIN_BYTES_MAX, Connection, write_apart
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import Link
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.frames import HEADER_BYTES, encode_frame, encode_header
+from cache.cluster.wire.frames import HEADER, HEADER_BYTES, encode_frame
 from cache.cluster.wire.messages import Done
-from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES, OUT_OF_BAND_BYTES_MIN
-from cache.errors import CodecError, ConnectionLostError, OverloadedError
-from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, RawPeer, eventually
+from cache.errors import CodecError, ConnectionLostError
+from tests.unit.cluster.transport.support import (
+    GET,
+    Endpoint,
+    Endpoints,
+    RawPeer,
+    eventually,
+    put,
+    value_of,
+)
 from tests.unit.cluster.transport.test_link import RawServer
 
 MIB = 1024 * 1024
@@ -34,7 +39,7 @@ SMALL_FRAMES: dict[str, Any] = {  # Any: as LimitsConfig takes them
     "key_bytes_max": 1024,
 }
 LARGE = bytes(range(251)) * (MIB // 251)
-SET = Set("m", 1, b"k", LARGE, -1.0, 7)
+SET = put(LARGE)
 
 
 class Kept:
@@ -42,20 +47,11 @@ class Kept:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.values: list[bytes | None] = []
-        endpoint.rpc.register(Set, self._set)
-        endpoint.rpc.register(SetMany, self._set_many)
-        endpoint.rpc.register(Get, lambda request, peer: Value(self.values[-1]))
-        endpoint.rpc.register(GetMany, lambda request, peer: self._many())
+        endpoint.rpc.register(Run, self._set)
+        endpoint.rpc.register(Read, lambda request, peer: Values([self.values[-1]]))
 
-    def _set(self, request: Set, peer: object) -> Done:
-        self.values.append(request.value)
-        return Done()
-
-    def _many(self) -> Many:
-        return Many(self.values.copy())
-
-    def _set_many(self, request: SetMany, peer: object) -> Done:
-        self.values.extend(request.values)
+    def _set(self, request: Run, peer: object) -> Done:
+        self.values.append(value_of(request))
         return Done()
 
 
@@ -87,34 +83,15 @@ async def _greeted(endpoints: Endpoints, server: Endpoint) -> tuple[RawPeer, Con
     return peer, connection
 
 
-def _protocol(connection: Connection) -> object:
-    assert connection.stream is not None
-    return connection.stream.get_protocol()
-
-
 def _has_received(link: Link, size: int) -> bool:
     """Return whether so much of the body has come, or all of it and its message."""
-    body = link._parser.body
-    return not link.is_waiting if body is None else body.received >= size
-
-
-def _is_complete(connection: Connection) -> bool:
-    body = connection._parser.body
-    return body is not None and body.is_complete
-
-
-def _set_frames(value: bytes, request_id: int = 1) -> bytes:
-    """Return a request to set a value that was detached."""
-    rest = encode_message(Set("m", 1, b"k", b"", -1.0, 7))
-    return encode_frame(frames.OUT_OF_BAND, 0, value) + encode_frame(
-        frames.REQUEST, request_id, rest
-    )
+    return not link._pending or link._parser.held_bytes >= size
 
 
 # -- values pass ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [OUT_OF_BAND_BYTES - 1, OUT_OF_BAND_BYTES, MIB, 5 * MIB + 1])
+@pytest.mark.parametrize("size", [JOIN_BYTES_MAX - 1, JOIN_BYTES_MAX, MIB, 5 * MIB + 1])
 async def test_values_of_any_size_pass_both_ways(endpoints: Endpoints, size: int) -> None:
     """Encoded whole, detached, and larger than what is set aside for a body at first."""
     caller, server = await endpoints.member(), await endpoints.member()
@@ -122,37 +99,22 @@ async def test_values_of_any_size_pass_both_ways(endpoints: Endpoints, size: int
     value = b"\x01" + LARGE * (size // len(LARGE)) + LARGE[: size % len(LARGE)]
 
     for _ in range(3):
-        await caller.rpc.call(server.address, Set("m", 1, b"k", value, -1.0, 7), timeout=10)
-        assert await caller.rpc.call(server.address, GET, timeout=10) == Value(value)
+        await caller.rpc.call(server.address, put(value), timeout=10)
+        assert await caller.rpc.call(server.address, GET, timeout=10) == Values([value])
 
     assert kept.values == [value] * 3
-
-
-async def test_columns_pass_both_ways(endpoints: Endpoints) -> None:
-    """Large values among small ones, each in its place."""
-    caller, server = await endpoints.member(), await endpoints.member()
-    kept = Kept(server)
-    values = [b"small", LARGE, b"", LARGE[::-1], b"last"]
-    request = SetMany("m", [1] * 5, [b"k"] * 5, values, -1.0, 7)
-
-    for _ in range(2):
-        await caller.rpc.call(server.address, request, timeout=10)
-        reply = await caller.rpc.call(server.address, GetMany("m", [1], [b"k"], False), timeout=10)
-        assert reply == Many(kept.values)
-
-    assert kept.values == values * 2
 
 
 async def test_many_large_calls_at_once_are_each_answered(endpoints: Endpoints) -> None:
     """Small ones between them keep their order, whatever protocol the stream has meanwhile."""
     caller, server = await endpoints.member(), await endpoints.member()
     kept = Kept(server)
-    sizes = [100, MIB, 200, OUT_OF_BAND_BYTES, 50_000, 3 * MIB, 300, 400]
+    sizes = [100, MIB, 200, JOIN_BYTES_MAX, 50_000, 3 * MIB, 300, 400]
 
-    requests = [Set("m", 1, b"k", bytes([n]) * size, -1.0, 7) for n, size in enumerate(sizes)]
+    requests = [put(bytes([n]) * size) for n, size in enumerate(sizes)]
     await asyncio.gather(*(caller.rpc.call(server.address, r, timeout=10) for r in requests))
 
-    assert [request.value for request in requests] == kept.values
+    assert [value_of(request) for request in requests] == kept.values
 
 
 async def test_a_call_made_while_connecting_keeps_its_value(endpoints: Endpoints) -> None:
@@ -184,67 +146,7 @@ async def test_a_call_that_times_out_while_connecting_gives_its_bytes_back(
     assert link._unsent_bytes == 0
 
 
-async def test_small_messages_are_looked_at_only_for_a_while(endpoints: Endpoints) -> None:
-    """After a large value the next messages are looked at before they are encoded, 64 of them."""
-    caller, server = await endpoints.member(), await endpoints.member()
-    Kept(server)
-    await caller.rpc.call(server.address, SET, timeout=10)
-    link = caller.rpc._links[server.address]
-    begun_with = link.looks_at
-
-    for _ in range(LOOKED_AT + 1):
-        await caller.rpc.call(server.address, GetMany("m", [], [], False), timeout=10)
-
-    assert begun_with == LOOKED_AT
-    assert link.looks_at == 0
-
-
 # -- in place ------------------------------------------------------------------------------------
-
-
-async def test_a_large_body_takes_the_stream_and_gives_it_back(endpoints: Endpoints) -> None:
-    """Received in place from its header on; small frames that follow are received as pieces again."""
-    server = await endpoints.member()
-    kept = Kept(server)
-    peer, connection = await _greeted(endpoints, server)
-    whole = _set_frames(LARGE)
-
-    peer.write(whole[: len(LARGE) // 2])
-    await eventually(lambda: _protocol(connection) is not connection)
-    peer.write(whole[len(LARGE) // 2 :])
-    await eventually(lambda: kept.values == [LARGE])
-    peer.write(encode_frame(frames.PING, 7, b""))
-    await eventually(lambda: _protocol(connection) is connection)
-
-    await eventually(lambda: (frames.PONG, 7, b"") in peer.frames())
-
-
-async def test_a_large_message_without_values_is_answered_at_once(endpoints: Endpoints) -> None:
-    """Many small values are one large body; it does not wait for what comes next."""
-    server = await endpoints.member()
-    kept = Kept(server)
-    peer, _ = await _greeted(endpoints, server)
-    values = [b"v" * 1000] * 3000
-    request = SetMany("m", [1] * 3000, [b"k"] * 3000, values, -1.0, 7)
-
-    peer.write(encode_frame(frames.REQUEST, 1, encode_message(request)))
-
-    await eventually(lambda: (frames.REPLY, 1, encode_message(Done())) in peer.frames())
-    assert kept.values == values
-
-
-async def test_large_values_back_to_back_stay_in_place(endpoints: Endpoints) -> None:
-    """However the stream is cut: each header is found, and the next body received in place again."""
-    server = await endpoints.member()
-    kept = Kept(server)
-    peer, connection = await _greeted(endpoints, server)
-    values = [bytes([n]) * (MIB + n) for n in range(8)]
-
-    peer.write(b"".join(_set_frames(value, 1 + n) for n, value in enumerate(values)))
-    await eventually(lambda: len(kept.values) == len(values))
-
-    assert kept.values == values
-    assert not connection.ended
 
 
 # -- failures ------------------------------------------------------------------------------------
@@ -254,14 +156,13 @@ async def test_large_values_back_to_back_stay_in_place(endpoints: Endpoints) -> 
 async def test_a_stream_cut_inside_a_large_body_sets_nothing(
     endpoints: Endpoints, sent: int
 ) -> None:
-    """Nor does one cut between a value and its message: only a whole message is carried out."""
     server = await endpoints.member()
     kept = Kept(server)
     peer, connection = await _greeted(endpoints, server)
     assert peer.stream is not None
 
-    peer.write(_set_frames(LARGE)[:sent])
-    await eventually(lambda: connection._parser.body is not None)
+    peer.write(encode_frame(frames.REQUEST, 1, encode_message(SET))[:sent])
+    await eventually(lambda: connection._parser.held_bytes > 0)
     peer.stream.close()
     await eventually(lambda: connection.ended)
 
@@ -281,8 +182,8 @@ async def test_a_call_whose_large_reply_is_cut_is_lost(
     assert peer.stream is not None
     link = caller.rpc._links[raw.address]
 
-    peer.write(encode_header(frames.OUT_OF_BAND, 0, MIB) + bytes(1000))
-    await eventually(lambda: link._parser.body is not None)
+    peer.write(HEADER.pack(MIB, frames.REPLY, 1) + bytes(1000))
+    await eventually(lambda: link._parser.held_bytes > 0)
     peer.stream.abort()
 
     with pytest.raises(ConnectionLostError):
@@ -298,83 +199,32 @@ async def test_a_large_reply_on_its_way_is_a_sign_of_life(
     peer = await raw.greeted()
     await eventually(lambda: len(peer.frames()) == 3)
     link = caller.rpc._links[raw.address]
-    reply = encode_frame(frames.REPLY, 1, encode_message(Value(b"")))
-    sent = encode_frame(frames.OUT_OF_BAND, 0, LARGE) + reply
+    sent = encode_frame(frames.REPLY, 1, encode_message(Values([LARGE])))
 
     for start in range(0, len(sent), 200_000):
         piece = sent[start : start + 200_000]
         peer.write(piece)
-        arrived = min(start + len(piece), len(LARGE) + HEADER_BYTES) - HEADER_BYTES
-        await eventually(partial(_has_received, link, arrived))
+        await eventually(partial(_has_received, link, start + len(piece)))
         caller.clock.pushed += 4.0
         link.sweep(caller.clock.monotonic())
 
-    assert await call == Value(LARGE)
+    assert await call == Values([LARGE])
     assert caller.count("links_silent") == 0
 
 
-@pytest.mark.parametrize(
-    "lie",
-    [
-        encode_frame(frames.OUT_OF_BAND, 0, b"v" * (OUT_OF_BAND_BYTES_MIN - 1)),
-        encode_frame(frames.OUT_OF_BAND, 0, LARGE) + encode_frame(frames.REQUEST, 1, b"\xc1"),
-        encode_frame(frames.OUT_OF_BAND, 1, LARGE)
-        + encode_frame(frames.REQUEST, 1, encode_message(Set("m", 1, b"k", b"", -1.0, 7))),
-        encode_frame(frames.OUT_OF_BAND, 0, LARGE)
-        + encode_frame(frames.REQUEST, 1, encode_message(Set("m", 1, b"k", b"v", -1.0, 7))),
-        encode_frame(frames.OUT_OF_BAND, 0, LARGE)
-        + encode_frame(frames.REQUEST, 1, encode_message(GET)),
-        encode_frame(frames.OUT_OF_BAND, 0, LARGE)
-        + encode_frame(frames.ONE_WAY, 0, encode_message(RaftEnvelope(b"u", "m/1", b""))),
-        struct.pack(">IBQ", 2**31, frames.OUT_OF_BAND, 0),
-    ],
-    ids=["small", "garbage", "no such place", "taken place", "no value", "notice", "2 GiB"],
-)
-async def test_a_lie_about_a_value_ends_only_its_connection(
-    endpoints: Endpoints, lie: bytes
-) -> None:
-    """Counted, closed, and nothing was carried out; others are served."""
-    server, other = await endpoints.member(), await endpoints.member()
-    kept = Kept(server)
-    peer, connection = await _greeted(endpoints, server)
-
-    peer.write(lie)
-    await eventually(lambda: peer.lost)
-
-    assert connection.ended
-    assert server.count("malformed") == 1
-    assert kept.values == []
-    await other.rpc.call(server.address, SET, timeout=10)
-
-
-async def test_values_without_a_message_are_bounded(endpoints: Endpoints) -> None:
-    """A peer that only sends values may leave as many bytes as one frame may have, and one more frame."""
-    server = await endpoints.member(SMALL_FRAMES)
-    peer, connection = await _greeted(endpoints, server)
-    value = encode_frame(frames.OUT_OF_BAND, 0, b"v" * (MIB - 13))
-
-    peer.write(2 * value)
-    await eventually(lambda: len(connection._out_of_band) == 1 and _is_complete(connection))
-    peer.write(value + value[:HEADER_BYTES])
-    await eventually(lambda: peer.lost)
-
-    assert server.count("malformed") == 1
-    assert connection._out_of_band == []
-
-
 async def test_a_header_that_is_followed_by_nothing_costs_little(endpoints: Endpoints) -> None:
-    """It says 79 MiB; 2 are set aside, and given back with the stream."""
+    """It announces 79 MiB."""
     server = await endpoints.member()
     peer, connection = await _greeted(endpoints, server)
     assert peer.stream is not None
 
-    peer.write(encode_header(frames.OUT_OF_BAND, 0, 79 * MIB))
-    await eventually(lambda: connection._parser.body is not None)
+    peer.write(HEADER.pack(79 * MIB, frames.REQUEST, 1))
+    await eventually(lambda: connection._parser.held_bytes > 0)
     held = connection._parser.held_bytes
     peer.stream.abort()
     await eventually(lambda: connection.ended)
 
-    assert held == frames.FIRST_BUFFER_BYTES
+    assert held == HEADER_BYTES
     assert connection._parser.held_bytes == 0
 
 
@@ -383,7 +233,7 @@ async def test_a_stranger_has_no_large_body(endpoints: Endpoints) -> None:
     server = await endpoints.member()
     stranger = await endpoints.connect_raw(server.address)
 
-    stranger.write(encode_header(frames.OUT_OF_BAND, 0, MIB))
+    stranger.write(HEADER.pack(MIB, frames.GREETING, 0))
     await eventually(lambda: stranger.lost)
 
     assert server.count("malformed") == 1
@@ -399,10 +249,9 @@ async def test_values_pass_encrypted(endpoints: Endpoints, tls: TlsConfig) -> No
 
     for _ in range(2):
         await caller.rpc.call(server.address, SET, timeout=10)
-        assert await caller.rpc.call(server.address, GET, timeout=10) == Value(LARGE)
+        assert await caller.rpc.call(server.address, GET, timeout=10) == Values([LARGE])
 
     assert kept.values == [LARGE, LARGE]
-    assert caller.rpc._links[server.address]._in_place is None
     assert server.count("malformed") == 0
 
 
@@ -411,10 +260,9 @@ async def test_values_pass_encrypted(endpoints: Endpoints, tls: TlsConfig) -> No
 
 @pytest.mark.parametrize("turn", range(2))
 async def test_a_request_over_the_frame_limit_is_refused(endpoints: Endpoints, turn: int) -> None:
-    """Values and message together count as one frame; also of a message looked at before."""
     caller, server = await endpoints.member(SMALL_FRAMES), await endpoints.member(SMALL_FRAMES)
     kept = Kept(server)
-    request = SetMany("m", [1] * 3, [b"k"] * 3, [LARGE] * 3, -1.0, 7)
+    request = put(LARGE * 3)
     for _ in range(turn):
         await caller.rpc.call(server.address, SET, timeout=10)
 
@@ -428,26 +276,13 @@ async def test_a_reply_over_the_frame_limit_fails_its_call_alone(endpoints: Endp
     """The caller gets an error, and the next call succeeds."""
     caller, server = await endpoints.member(SMALL_FRAMES), await endpoints.member(SMALL_FRAMES)
     kept = Kept(server)
-    kept.values = [LARGE, LARGE, LARGE]
+    kept.values = [LARGE * 3]
 
     with pytest.raises(Exception, match="frame_bytes_max"):
-        await caller.rpc.call(server.address, GetMany("m", [], [], False), timeout=10)
+        await caller.rpc.call(server.address, GET, timeout=10)
+    kept.values = [LARGE]
 
-    assert await caller.rpc.call(server.address, GET, timeout=10) == Value(LARGE)
-
-
-async def test_detached_values_count_for_the_send_buffer(endpoints: Endpoints) -> None:
-    """The limit covers all unsent bytes, encoded or out-of-band."""
-    caller = await endpoints.member({"send_buffer_bytes_max": 3 * MIB})
-    server = await endpoints.member()
-    kept = Kept(server)
-    await caller.rpc.call(server.address, SET, timeout=10)
-
-    calls = [caller.rpc.call(server.address, SET, timeout=10) for _ in range(4)]
-    outcomes = await asyncio.gather(*calls, return_exceptions=True)
-
-    assert [type(one) for one in outcomes] == [Done, Done, Done, OverloadedError]
-    assert len(kept.values) == 4
+    assert await caller.rpc.call(server.address, GET, timeout=10) == Values([LARGE])
 
 
 class Unpausing(asyncio.Transport):

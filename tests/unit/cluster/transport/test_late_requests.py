@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
-from cache.cluster.maps.messages import Get, Set
 from cache.cluster.transport.connection import Ending
-from cache.cluster.transport.messages import Traced
 from cache.cluster.transport.rpc import KEEPALIVE_INTERVAL
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.messages import NEVER, Done
-from cache.cluster.wire.registry import Request
 from cache.errors import ConnectionLostError, UnavailableError
-from tests.unit.cluster.transport.support import GET, Endpoints, eventually
+from tests.unit.cluster.transport.support import (
+    GET,
+    Endpoints,
+    eventually,
+    put,
+)
 
-SET = Set("m", 1, b"key", b"value", NEVER, 1)
+SET = put(b"value")
 
 
 async def test_a_link_that_opens_after_the_deadline_does_not_send(endpoints: Endpoints) -> None:
@@ -107,28 +106,6 @@ async def test_a_member_that_was_paused_serves_no_buffered_request(endpoints: En
     with pytest.raises(ConnectionLostError):
         await call
     assert 0 == server.count("requests")
-
-
-@pytest.mark.parametrize("write", [SET, Traced("", encode_message(SET))], ids=["plain", "traced"])
-async def test_a_member_in_doubt_serves_reads_and_only_recent_writes(
-    endpoints: Endpoints, write: Request
-) -> None:
-    server, client = await endpoints.member(), endpoints.client()
-    server.clock.monotonic = lambda: server.clock.pushed  # type: ignore[method-assign]  # No real time.
-    server.rpc.register(Get, lambda request, peer: Done())
-    server.rpc.register(Set, lambda request, peer: Done())
-    call = partial(client.rpc.call, server.address, timeout=15.0)
-    await call(write)
-
-    server.rpc.doubt_for(3.0)
-    server.clock.pushed = 2.0
-
-    assert Done() == await call(GET)
-    with pytest.raises(UnavailableError, match="over 1 s to arrive"):
-        await call(write)
-    assert Done() == await call(write), "the retry follows a round trip"
-    server.clock.pushed = 20.0
-    assert Done() == await call(write), "it was sent in the last second of the doubt, or later"
 
 
 @pytest.mark.parametrize("sender", ["caller", "member"])

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.calls.messages import Read, Values
 from cache.cluster.client.messages import Drain
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import Link
 from cache.cluster.transport.messages import Hello
@@ -32,6 +32,8 @@ from tests.unit.cluster.transport.support import (
     Endpoints,
     RawPeer,
     eventually,
+    get,
+    key_of,
 )
 
 NOBODY = Address("127.0.0.1:1")
@@ -71,8 +73,8 @@ async def raw() -> AsyncIterator[RawServer]:
     await server.close()
 
 
-def _echo(request: Get, peer: Peer) -> Value:
-    return Value(request.key)
+def _echo(request: Read, peer: Peer) -> Values:
+    return Values([key_of(request)])
 
 
 # -- opening -----------------------------------------------------------------------------------------
@@ -103,9 +105,9 @@ async def test_next_call_after_a_refusal_tries_anew(endpoints: Endpoints) -> Non
 
     late.transport._bind = address
     await late.listen()
-    late.rpc.register(Get, _echo)
+    late.rpc.register(Read, _echo)
 
-    assert await caller.rpc.call(address, GET, timeout=5) == Value(b"key")
+    assert await caller.rpc.call(address, GET, timeout=5) == Values([b"key"])
 
 
 async def test_a_connect_that_times_out_as_it_completes_is_replaced(
@@ -113,7 +115,7 @@ async def test_a_connect_that_times_out_as_it_completes_is_replaced(
 ) -> None:
     """A blocked event loop causes this. uvloop then closes the socket without notifying the link."""
     server, client = await endpoints.member(), endpoints.client()
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     limits: list[asyncio.Timeout] = []
     connection_made = Link.connection_made
 
@@ -131,7 +133,7 @@ async def test_a_connect_that_times_out_as_it_completes_is_replaced(
         with pytest.raises(UnavailableError, match="handshake timed out"):
             await client.rpc.call(server.address, GET, timeout=5)
     assert limits[-1].expired()
-    assert await client.rpc.call(server.address, GET, timeout=5) == Value(b"key")
+    assert await client.rpc.call(server.address, GET, timeout=5) == Values([b"key"])
 
 
 async def test_bad_address_is_unavailable(endpoints: Endpoints) -> None:
@@ -183,14 +185,14 @@ async def test_calls_on_a_broken_link_are_indeterminate(
 async def test_next_call_after_a_break_reconnects(endpoints: Endpoints) -> None:
     """At once, with a link of its own."""
     caller, server = await endpoints.member(), await endpoints.member()
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     await caller.rpc.call(server.address, GET, timeout=5)
     (inbound,) = server.rpc._inbound
     assert inbound.stream is not None
     inbound.stream.abort()
     await eventually(lambda: caller.count("links") == 0)
 
-    assert await caller.rpc.call(server.address, GET, timeout=5) == Value(b"key")
+    assert await caller.rpc.call(server.address, GET, timeout=5) == Values([b"key"])
     assert caller.count("links_opened") == 2
 
 
@@ -259,8 +261,8 @@ async def test_slow_answer_of_a_live_peer_is_waited_for(endpoints: Endpoints) ->
     [
         b"\x7f\xff\xff\xff\x03",
         encode_frame(frames.REPLY, 1, b"\xc1"),
-        encode_frame(frames.REPLY, 1, encode_message(Get("m", 1, b"", False))),
-        encode_frame(frames.REQUEST, 1, encode_message(Get("m", 1, b"", False))),
+        encode_frame(frames.REPLY, 1, encode_message(get(b""))),
+        encode_frame(frames.REQUEST, 1, encode_message(get(b""))),
         encode_frame(99, 1, b""),
     ],
     ids=["length", "garbage", "request as reply", "request", "kind"],
@@ -288,9 +290,9 @@ async def test_reply_to_nobody_is_ignored(endpoints: Endpoints, raw: RawServer) 
     peer = await raw.greeted()
 
     peer.write(encode_frame(frames.REPLY, 77, encode_message(Done())))
-    peer.write(encode_frame(frames.REPLY, 1, encode_message(Value(b"v"))))
+    peer.write(encode_frame(frames.REPLY, 1, encode_message(Values([b"v"]))))
 
-    assert await call == Value(b"v")
+    assert await call == Values([b"v"])
     assert caller.count("late_replies") == 1
 
 
@@ -313,7 +315,7 @@ async def test_refused_handshake_is_known_on_both_sides(
     """The caller gets the reason; both sides count each one, and warn once."""
     settings: dict[str, Any] = {"secret": "a common secret", **changes}  # Any: field values
     server = await endpoints.member(secret="a common secret")
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     caller = await endpoints.member(**settings)
 
     caplog.set_level(logging.WARNING)
@@ -337,10 +339,10 @@ async def test_refused_handshake_is_known_on_both_sides(
 async def test_same_secret_is_accepted(endpoints: Endpoints) -> None:
     """The positive control of the test above."""
     server = await endpoints.member(secret="a common secret")
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     caller = endpoints.client(secret="a common secret", partition_count=5)
 
-    assert await caller.rpc.call(server.address, GET, timeout=5) == Value(b"key")
+    assert await caller.rpc.call(server.address, GET, timeout=5) == Values([b"key"])
 
 
 async def test_other_protocol_version_is_refused_on_both_sides(endpoints: Endpoints) -> None:
@@ -364,7 +366,7 @@ async def test_other_protocol_version_is_refused_on_both_sides(endpoints: Endpoi
 
 async def _still_serves(endpoints: Endpoints, server: Endpoint) -> bool:
     caller = endpoints.client()
-    return await caller.rpc.call(server.address, GET, timeout=5) == Value(b"key")
+    return await caller.rpc.call(server.address, GET, timeout=5) == Values([b"key"])
 
 
 @pytest.mark.parametrize(
@@ -397,7 +399,7 @@ async def test_garbage_before_the_handshake_closes_only_that_stream(
 ) -> None:
     """Nothing but a handshake is parsed before the handshake (design.md, invariant 8)."""
     server = await endpoints.member()
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     stranger = await endpoints.connect_raw(server.address)
 
     stranger.write(data)
@@ -426,7 +428,7 @@ async def test_garbage_after_the_handshake_closes_only_that_stream(
 ) -> None:
     """A peer that breaks the protocol loses its connection; others notice nothing."""
     server = await endpoints.member()
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     peer = await endpoints.connect_raw(server.address)
     await peer.greet(Side.INITIATOR)
 
@@ -440,7 +442,7 @@ async def test_garbage_after_the_handshake_closes_only_that_stream(
 async def test_truncated_frame_is_not_an_error(endpoints: Endpoints) -> None:
     """A stream that ends within a frame just ends."""
     server = await endpoints.member()
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     peer = await endpoints.connect_raw(server.address)
     await peer.greet(Side.INITIATOR)
 
@@ -470,7 +472,7 @@ async def test_stream_that_does_not_greet_is_closed(endpoints: Endpoints, data: 
 async def test_greeted_stream_may_stay_idle(endpoints: Endpoints) -> None:
     """The time limit of the handshake ends with it."""
     server = await endpoints.member({"handshake_timeout": 0.5})
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     peer = await endpoints.connect_raw(server.address)
     await peer.greet(Side.INITIATOR)
     stranger = await endpoints.connect_raw(server.address)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.calls.messages import Read, Values
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get, Value
 from cache.cluster.raft.messages import RaftEnvelope, ReplicaGone
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import SILENCE_AFTER_PING, SILENCE_BEFORE_PING
@@ -91,7 +91,7 @@ async def test_a_tick_of_notices_and_calls_is_one_write(endpoints: Endpoints) ->
     """Nothing is written before the tick ends; a notice goes before the call that was made after it."""
     teller, hearer = await _pair(endpoints)
     heard = Heard(hearer)
-    hearer.rpc.register(Get, lambda request, peer: Value(b"%d" % len(heard.notices)))
+    hearer.rpc.register(Read, lambda request, peer: Values([b"%d" % len(heard.notices)]))
     await teller.rpc.call(hearer.address, GET, timeout=5)
     link = teller.rpc._links[hearer.address]
     writes: list[int] = []
@@ -106,7 +106,7 @@ async def test_a_tick_of_notices_and_calls_is_one_write(endpoints: Endpoints) ->
     assert all(teller.rpc.notify(hearer.address, notice(n)) for n in range(100))
     reply = await teller.rpc.call(hearer.address, GET, timeout=5)
 
-    assert Value(b"100") == reply
+    assert Values([b"100"]) == reply
     assert 101 == writes[0]
 
 
@@ -123,7 +123,7 @@ async def test_nothing_is_kept_for_a_notice_that_arrived(endpoints: Endpoints) -
 
     await eventually(lambda: teller.rpc._sweep_timer is None)
     assert (1, 1) == (link._arrived_count, link._one_way_count)
-    assert not link.is_waiting
+    assert not link._pending
 
 
 # -- dropping ----------------------------------------------------------------------------------------
@@ -358,7 +358,7 @@ async def test_notices_are_not_read_while_answers_are_not(endpoints: Endpoints) 
     """A peer that does not read its replies is not served further, notices included: nothing piles up."""
     hearer = await endpoints.member({"send_buffer_bytes_max": 1024})
     heard = Heard(hearer)
-    hearer.rpc.register(Get, lambda request, peer: Value(b"v" * 8_000_000))
+    hearer.rpc.register(Read, lambda request, peer: Values([b"v" * 8_000_000]))
     peer = await endpoints.connect_raw(hearer.address)
     await peer.greet(Side.INITIATOR)
     assert peer.stream is not None

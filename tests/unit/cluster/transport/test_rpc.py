@@ -9,10 +9,9 @@ from typing import Any
 
 import pytest
 
+from cache.cluster.calls.messages import FetchRoutes, Read, Run, Values
 from cache.cluster.client.messages import Drain
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get, Set, Value
-from cache.cluster.partitions.messages import FetchTable
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
@@ -35,11 +34,15 @@ from tests.unit.cluster.transport.support import (
     Endpoint,
     Endpoints,
     eventually,
+    get,
+    key_of,
+    put,
+    value_of,
 )
 
 
-def _echo(request: Get, peer: Peer) -> Value:
-    return Value(request.key)
+def _echo(request: Read, peer: Peer) -> Values:
+    return Values([key_of(request)])
 
 
 def _never(request: Any, peer: Peer) -> asyncio.Future[Any]:  # Any: no request is looked at
@@ -57,9 +60,9 @@ async def _pair(endpoints: Endpoints, **limits: Any) -> tuple[Endpoint, Endpoint
 async def test_call_returns_the_handlers_reply(endpoints: Endpoints) -> None:
     """A synchronous handler answers in the tick in which the request arrives."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
 
-    assert await caller.rpc.call(server.address, GET, timeout=5) == Value(b"key")
+    assert await caller.rpc.call(server.address, GET, timeout=5) == Values([b"key"])
     assert server.count("requests") == 1
 
 
@@ -68,14 +71,13 @@ async def test_handler_may_be_a_coroutine_or_return_a_future(endpoints: Endpoint
     caller, server = await _pair(endpoints)
     ready: asyncio.Future[Done] = asyncio.get_running_loop().create_future()
 
-    async def wait(request: Set, peer: Peer) -> Done:
+    async def wait(request: Run, peer: Peer) -> Done:
         return await ready
 
-    server.rpc.register(Set, wait)
+    server.rpc.register(Run, wait)
     server.rpc.register(Drain, lambda request, peer: ready)
     calls = [
-        caller.rpc.call(server.address, request, timeout=5)
-        for request in (Set("m", 1, b"k", b"v", -1.0, 7), Drain())
+        caller.rpc.call(server.address, request, timeout=5) for request in (put(b"v"), Drain())
     ]
     await eventually(lambda: server.count("requests") == 2)
     assert not any(call.done() for call in calls)
@@ -108,14 +110,13 @@ async def test_handler_knows_who_calls(endpoints: Endpoints) -> None:
 async def test_a_thousand_calls_share_one_connection(endpoints: Endpoints) -> None:
     """Calls are multiplexed; every one gets its own answer."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
 
     calls = [
-        caller.rpc.call(server.address, Get("m", 1, b"%d" % number, False), timeout=10)
-        for number in range(1000)
+        caller.rpc.call(server.address, get(b"%d" % number), timeout=10) for number in range(1000)
     ]
 
-    assert await asyncio.gather(*calls) == [Value(b"%d" % number) for number in range(1000)]
+    assert await asyncio.gather(*calls) == [Values([b"%d" % number]) for number in range(1000)]
     assert caller.count("links_opened") == 1
     assert server.count("inbound_connections") == 1
 
@@ -123,21 +124,21 @@ async def test_a_thousand_calls_share_one_connection(endpoints: Endpoints) -> No
 async def test_call_to_oneself_is_a_call(endpoints: Endpoints) -> None:
     """The own address is not special."""
     member = await endpoints.member()
-    member.rpc.register(Get, _echo)
+    member.rpc.register(Read, _echo)
 
-    assert await member.rpc.call(member.address, GET, timeout=5) == Value(b"key")
+    assert await member.rpc.call(member.address, GET, timeout=5) == Values([b"key"])
 
 
 async def test_large_values_pass_both_ways(endpoints: Endpoints) -> None:
     """Large bodies are written in pieces and received whole."""
     caller, server = await _pair(endpoints)
     big = bytes(range(256)) * 20_000
-    server.rpc.register(Set, lambda request, peer: Value(request.value))
-    request = Set("m", 1, b"k", big, -1.0, 7)
+    server.rpc.register(Run, lambda request, peer: Values([value_of(request)]))
+    request = put(big)
 
     calls = [caller.rpc.call(server.address, request, timeout=10) for _ in range(3)]
 
-    assert await asyncio.gather(*calls) == [Value(big)] * 3
+    assert await asyncio.gather(*calls) == [Values([big])] * 3
 
 
 def _watch_writes(
@@ -161,7 +162,7 @@ async def test_one_write_per_tick_at_both_ends(
 ) -> None:
     """A hundred calls of one tick leave in one write, and so do their answers (performance.md §2)."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     # The first of them cannot know that it has company; the next time it does.
     await asyncio.gather(*(caller.rpc.call(server.address, GET, timeout=5) for _ in range(100)))
     writes = _watch_writes(caller, server, monkeypatch)
@@ -176,7 +177,7 @@ async def test_a_lone_call_is_written_at_once(
 ) -> None:
     """It does not wait for the end of the tick; one beside it does."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     await caller.rpc.call(server.address, GET, timeout=5)
     writes = _watch_writes(caller, server, monkeypatch)
 
@@ -185,7 +186,7 @@ async def test_a_lone_call_is_written_at_once(
     beside = caller.rpc.call(server.address, GET, timeout=5)
     assert [name for name, _ in writes] == ["caller"]
 
-    assert [await lone, await beside] == [Value(GET.key)] * 2
+    assert [await lone, await beside] == [Values([b"key"])] * 2
 
 
 async def test_a_lone_awaited_reply_is_written_at_once(
@@ -194,7 +195,7 @@ async def test_a_lone_awaited_reply_is_written_at_once(
     """The reply leaves in the callback of its future, not in a later iteration."""
     caller, server = await _pair(endpoints)
     ready: asyncio.Future[Done] = asyncio.get_running_loop().create_future()
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     server.rpc.register(Drain, lambda request, peer: ready)
     await caller.rpc.call(server.address, GET, timeout=5)
     call = caller.rpc.call(server.address, Drain(), timeout=5)
@@ -231,13 +232,13 @@ async def test_handlers_exception_arrives(endpoints: Endpoints) -> None:
     """The caller gets the exception whether the handler raises at once or later."""
     caller, server = await _pair(endpoints)
 
-    def refuse(request: Get, peer: Peer) -> Value:
+    def refuse(request: Read, peer: Peer) -> Values:
         raise NotOwnerError("partition 1 is m9's")
 
     async def refuse_later(request: Drain, peer: Peer) -> Done:
         raise NotOwnerError("later")
 
-    server.rpc.register(Get, refuse)
+    server.rpc.register(Read, refuse)
     server.rpc.register(Drain, refuse_later)
 
     with pytest.raises(NotOwnerError, match="m9"):
@@ -252,16 +253,16 @@ async def test_unexpected_exception_is_logged_there_and_indeterminate_here(
     """A bug in a handler says nothing about what was applied; its text stays at home."""
     caller, server = await _pair(endpoints)
 
-    def fail(request: Get, peer: Peer) -> Value:
+    def fail(request: Read, peer: Peer) -> Values:
         raise KeyError("secret value")
 
-    server.rpc.register(Get, fail)
+    server.rpc.register(Read, fail)
 
     with pytest.raises(IndeterminateError, match="KeyError") as caught:
         await caller.rpc.call(server.address, GET, timeout=5)
 
     assert "secret value" not in str(caught.value)
-    assert "rpc.handler_failed request=Get" in caplog.text
+    assert "rpc.handler_failed request=Read" in caplog.text
 
 
 async def test_cancelled_handler_is_indeterminate(endpoints: Endpoints) -> None:
@@ -281,12 +282,12 @@ async def test_cancelled_handler_is_indeterminate(endpoints: Endpoints) -> None:
 async def test_unregistered_request_is_a_bad_request(endpoints: Endpoints) -> None:
     """Only registered types are served; the connection goes on."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
 
     with pytest.raises(RemoteProtocolError, match="Drain is not served"):
         await caller.rpc.call(server.address, Drain(), timeout=5)
 
-    assert await caller.rpc.call(server.address, GET, timeout=5) == Value(b"key")
+    assert await caller.rpc.call(server.address, GET, timeout=5) == Values([b"key"])
     assert caller.count("links_opened") == 1
 
 
@@ -294,7 +295,7 @@ async def test_reply_over_the_frame_limit_is_a_failure(endpoints: Endpoints) -> 
     """The caller learns it; nothing too long is ever sent."""
     small = {"value_bytes_max": 1000, "key_bytes_max": 1000, "frame_bytes_max": 100_000}
     caller, server = await _pair(endpoints, **small)
-    server.rpc.register(Get, lambda request, peer: Value(b"x" * 200_000))
+    server.rpc.register(Read, lambda request, peer: Values([b"x" * 200_000]))
 
     with pytest.raises(IndeterminateError, match="frame_bytes_max"):
         await caller.rpc.call(server.address, GET, timeout=5)
@@ -306,7 +307,7 @@ async def test_request_over_the_frame_limit_is_the_callers_mistake(endpoints: En
     caller, server = await _pair(endpoints, **small)
 
     with pytest.raises(CodecError, match="frame_bytes_max"):
-        await caller.rpc.call(server.address, Set("m", 1, b"", b"x" * 100_000, -1.0, 7), timeout=5)
+        await caller.rpc.call(server.address, put(b"x" * 100_000), timeout=5)
 
     assert server.count("inbound_connections") == 0
 
@@ -317,13 +318,13 @@ async def test_request_over_the_frame_limit_is_the_callers_mistake(endpoints: En
 async def test_unanswered_call_times_out(endpoints: Endpoints) -> None:
     """It was sent, so its outcome is unknown; the late answer is ignored and counted."""
     caller, server = await _pair(endpoints)
-    answers: list[asyncio.Future[Value]] = []
+    answers: list[asyncio.Future[Values]] = []
 
-    def wait(request: Get, peer: Peer) -> asyncio.Future[Value]:
+    def wait(request: Read, peer: Peer) -> asyncio.Future[Values]:
         answers.append(asyncio.get_running_loop().create_future())
         return answers[-1]
 
-    server.rpc.register(Get, wait)
+    server.rpc.register(Read, wait)
     call = caller.rpc.call(server.address, GET, timeout=60)
     await eventually(lambda: bool(answers))
     caller.clock.pushed += 59
@@ -333,7 +334,7 @@ async def test_unanswered_call_times_out(endpoints: Endpoints) -> None:
     caller.clock.pushed += 2
     with pytest.raises(OperationTimeoutError, match=server.address):
         await call
-    answers[0].set_result(Value(None))
+    answers[0].set_result(Values([None]))
 
     await eventually(lambda: caller.count("late_replies") == 1)
     assert caller.count("timeouts") == 1
@@ -342,7 +343,7 @@ async def test_unanswered_call_times_out(endpoints: Endpoints) -> None:
 async def test_short_timeout_does_not_wait_for_the_next_sweep(endpoints: Endpoints) -> None:
     """A deadline before the next sweep brings that forward."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _never)
+    server.rpc.register(Read, _never)
     long = caller.rpc.call(server.address, GET, timeout=60)
     sweep_at = caller.rpc._sweep_at
 
@@ -358,7 +359,7 @@ async def test_short_timeout_does_not_wait_for_the_next_sweep(endpoints: Endpoin
 async def test_calls_to_a_dead_member_fail_at_once(endpoints: Endpoints) -> None:
     """Those that wait for it and later ones; a search for members that are back still reaches it."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _never)
+    server.rpc.register(Read, _never)
     server.rpc.register(Drain, lambda request, peer: Done())
     waiting = caller.rpc.call(server.address, GET, timeout=5)
     await eventually(lambda: server.count("requests") == 1)
@@ -378,7 +379,7 @@ async def test_calls_to_a_dead_member_fail_at_once(endpoints: Endpoints) -> None
 async def test_no_timer_runs_while_no_call_waits(endpoints: Endpoints) -> None:
     """The sweep ends with the last call."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
 
     await caller.rpc.call(server.address, GET, timeout=5)
 
@@ -388,18 +389,18 @@ async def test_no_timer_runs_while_no_call_waits(endpoints: Endpoints) -> None:
 async def test_cancelled_call_is_forgotten(endpoints: Endpoints) -> None:
     """A caller that gives up frees its place at the next sweep."""
     caller, server = await _pair(endpoints, in_flight_max=1)
-    server.rpc.register(Get, _never)
+    server.rpc.register(Read, _never)
     call = caller.rpc.call(server.address, GET, timeout=60)
 
     call.cancel()
 
-    await eventually(lambda: not any(link.is_waiting for link in caller.rpc._links.values()))
+    await eventually(lambda: not any(link._pending for link in caller.rpc._links.values()))
 
 
 async def test_late_sweep_reads_the_sockets_first(endpoints: Endpoints) -> None:
     """A process that was held up does not time out answers that it has already received."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     await caller.rpc.call(server.address, GET, timeout=5)
     call = caller.rpc.call(server.address, GET, timeout=1)
 
@@ -408,16 +409,16 @@ async def test_late_sweep_reads_the_sockets_first(endpoints: Endpoints) -> None:
     caller.clock.pushed += 2
     caller.rpc._sweep()
     assert not call.done()
-    link.data_received(encode_frame(frames.REPLY, 2, encode_message(Value(b"early"))))
+    link.data_received(encode_frame(frames.REPLY, 2, encode_message(Values([b"early"]))))
     caller.rpc._sweep()
 
-    assert await call == Value(b"early")
+    assert await call == Values([b"early"])
 
 
 async def test_sweep_that_is_always_late_still_judges(endpoints: Endpoints) -> None:
     """Only the first late sweep waits, so that calls still time out in an overloaded process."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _never)
+    server.rpc.register(Read, _never)
     call = caller.rpc.call(server.address, GET, timeout=1)
     await eventually(lambda: server.count("requests") == 1)
 
@@ -434,7 +435,7 @@ async def test_sweep_that_is_always_late_still_judges(endpoints: Endpoints) -> N
 async def test_calls_in_flight_are_bounded(endpoints: Endpoints) -> None:
     """One more than in_flight_max is rejected, while connecting and afterwards."""
     caller, server = await _pair(endpoints, in_flight_max=3)
-    server.rpc.register(Get, _never)
+    server.rpc.register(Read, _never)
     calls = [caller.rpc.call(server.address, GET, timeout=60) for _ in range(3)]
 
     with pytest.raises(OverloadedError, match="in_flight_max"):
@@ -450,13 +451,13 @@ async def test_calls_in_flight_are_bounded(endpoints: Endpoints) -> None:
 async def test_waiting_calls_do_not_keep_a_table_out(endpoints: Endpoints) -> None:
     """Internal requests have a reserve of the same size, on both ends."""
     caller, server = await _pair(endpoints, in_flight_max=1)
-    server.rpc.register(Get, _never)
-    server.rpc.register(FetchTable, lambda request, peer: Done())
+    server.rpc.register(Read, _never)
+    server.rpc.register(FetchRoutes, lambda request, peer: Done())
     waiting = caller.rpc.call(server.address, GET, timeout=60)
 
-    fetching = caller.rpc.call(server.address, FetchTable(), timeout=60)
+    fetching = caller.rpc.call(server.address, FetchRoutes(0), timeout=60)
     with pytest.raises(OverloadedError, match="in_flight_max"):
-        await caller.rpc.call(server.address, FetchTable(), timeout=60)
+        await caller.rpc.call(server.address, FetchRoutes(0), timeout=60)
 
     assert Done() == await fetching
     waiting.cancel()
@@ -466,7 +467,7 @@ async def test_server_bounds_requests_that_wait(endpoints: Endpoints) -> None:
     """A caller with a higher limit gets `OverloadedError`, and the waiting requests continue."""
     caller = await endpoints.member({"in_flight_max": 100})
     server = await endpoints.member({"in_flight_max": 2})
-    server.rpc.register(Get, _never)
+    server.rpc.register(Read, _never)
     waiting = [caller.rpc.call(server.address, GET, timeout=60) for _ in range(2)]
 
     with pytest.raises(OverloadedError):
@@ -481,13 +482,13 @@ async def test_bytes_waiting_to_be_written_are_bounded(endpoints: Endpoints) -> 
     """A peer that reads nothing costs send_buffer_bytes_max, no more."""
     caller = await endpoints.member({"send_buffer_bytes_max": 4_000_000})
     server = await endpoints.member()
-    server.rpc.register(Get, _echo)
-    server.rpc.register(Set, lambda request, peer: Done())
+    server.rpc.register(Read, _echo)
+    server.rpc.register(Run, lambda request, peer: Done())
     await caller.rpc.call(server.address, GET, timeout=5)
     for connection in server.rpc._inbound:
         assert connection.stream is not None
         connection.stream.pause_reading()
-    request = Set("m", 1, b"k", b"x" * 500_000, -1.0, 7)
+    request = put(b"x" * 500_000)
     calls: list[asyncio.Future[Any]] = []
 
     async def fill() -> None:
@@ -514,7 +515,7 @@ async def test_caller_that_reads_nothing_is_not_read(endpoints: Endpoints) -> No
     """Replies above send_buffer_bytes_max stop the reading of that peer's requests, and only that."""
     server = await endpoints.member({"send_buffer_bytes_max": 200_000})
     other = await endpoints.member()
-    server.rpc.register(Get, lambda request, peer: Value(b"x" * 50_000))
+    server.rpc.register(Read, lambda request, peer: Values([b"x" * 50_000]))
     slow = await endpoints.member()
     await slow.rpc.call(server.address, GET, timeout=5)
     (link,) = slow.rpc._links.values()
@@ -527,10 +528,10 @@ async def test_caller_that_reads_nothing_is_not_read(endpoints: Endpoints) -> No
     for connection in server.rpc._inbound:
         assert connection.buffered_bytes() <= 400_000
     assert server.count("requests") < 900
-    assert await other.rpc.call(server.address, GET, timeout=5) == Value(b"x" * 50_000)
+    assert await other.rpc.call(server.address, GET, timeout=5) == Values([b"x" * 50_000])
 
     link.stream.resume_reading()
-    assert await asyncio.gather(*calls) == [Value(b"x" * 50_000)] * 1000
+    assert await asyncio.gather(*calls) == [Values([b"x" * 50_000])] * 1000
 
 
 async def _stopped_client(endpoints: Endpoints, server: Endpoint) -> Endpoint:
@@ -551,7 +552,7 @@ async def _stopped_client(endpoints: Endpoints, server: Endpoint) -> Endpoint:
 async def test_a_client_that_reads_nothing_is_disconnected_in_time(endpoints: Endpoints) -> None:
     """Until then its requests wait instead of their replies."""
     server = await endpoints.member({"client_read_timeout": 0.2})
-    server.rpc.register(Get, lambda request, peer: Value(bytes(200_000)))
+    server.rpc.register(Read, lambda request, peer: Values([bytes(200_000)]))
 
     await _stopped_client(endpoints, server)
     await eventually(lambda: server.count("clients_dropped") == 1)
@@ -565,7 +566,7 @@ async def test_clients_are_bounded_and_members_have_places_of_their_own(
 ) -> None:
     """One client more than connections_max may try again later; a member is served."""
     server = await endpoints.member({"connections_max": 2})
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     clients = [endpoints.client() for _ in range(3)]
     for client in clients[:2]:
         await client.rpc.call(server.address, GET, timeout=5)
@@ -574,12 +575,12 @@ async def test_clients_are_bounded_and_members_have_places_of_their_own(
         await clients[2].rpc.call(server.address, GET, timeout=5)
     for _ in range(3):
         member = await endpoints.member()
-        assert Value(b"key") == await member.rpc.call(server.address, GET, timeout=5)
+        assert Values([b"key"]) == await member.rpc.call(server.address, GET, timeout=5)
 
     assert 1 == server.count("connections_rejected")
     await clients[0].rpc.close()
     await eventually(lambda: server.count("inbound_connections") == 4)
-    assert Value(b"key") == await clients[2].rpc.call(server.address, GET, timeout=5)
+    assert Values([b"key"]) == await clients[2].rpc.call(server.address, GET, timeout=5)
 
 
 async def test_clients_leave_file_descriptors_for_members(
@@ -587,7 +588,7 @@ async def test_clients_leave_file_descriptors_for_members(
 ) -> None:
     """The default of `connections_max` equals the usual `ulimit -n`."""
     server = await endpoints.member()
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     monkeypatch.setattr("os.sysconf", lambda name: 8)
     for _ in range(2):
         await endpoints.client().rpc.call(server.address, GET, timeout=5)
@@ -599,7 +600,7 @@ async def test_clients_leave_file_descriptors_for_members(
 async def test_members_are_bounded_too(endpoints: Endpoints) -> None:
     """Without a secret anybody can call itself a member."""
     server = await endpoints.member({"members_max": 1})
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     first, second = await endpoints.member(), await endpoints.member()
     await first.rpc.call(server.address, GET, timeout=5)
 
@@ -610,7 +611,7 @@ async def test_members_are_bounded_too(endpoints: Endpoints) -> None:
 async def test_a_member_takes_a_full_peer_for_unreachable(endpoints: Endpoints) -> None:
     """A stranger at a dead leader's address can claim to be full, and callers keep a busy leader."""
     server = await endpoints.member({"members_max": 1})
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     first, second = await endpoints.member(), await endpoints.member()
     await first.rpc.call(server.address, GET, timeout=5)
 
@@ -621,14 +622,14 @@ async def test_a_member_takes_a_full_peer_for_unreachable(endpoints: Endpoints) 
 async def test_a_crowd_of_silent_streams_keeps_nobody_out(endpoints: Endpoints) -> None:
     """The server closes the oldest idle stream to admit a new one."""
     server = await endpoints.member({"connections_max": 2})
-    server.rpc.register(Get, _echo)
+    server.rpc.register(Read, _echo)
     silent = []
     for _ in range(2):
         silent.append(await endpoints.connect_raw(server.address))
         await eventually(lambda: server.count("inbound_connections") == len(silent))
 
     client = endpoints.client()
-    assert Value(b"key") == await client.rpc.call(server.address, GET, timeout=5)
+    assert Values([b"key"]) == await client.rpc.call(server.address, GET, timeout=5)
 
     await eventually(lambda: silent[0].lost)
     assert not silent[1].lost
@@ -642,7 +643,7 @@ async def test_a_crowd_of_silent_streams_keeps_nobody_out(endpoints: Endpoints) 
 async def test_close_fails_calls_and_refuses_new_ones(endpoints: Endpoints) -> None:
     """A closed endpoint says so."""
     caller, server = await _pair(endpoints)
-    server.rpc.register(Get, _never)
+    server.rpc.register(Read, _never)
     sent = caller.rpc.call(server.address, GET, timeout=60)
     await eventually(lambda: server.count("requests") == 1)
     unsent = caller.rpc.call(Address("127.0.0.1:1"), GET, timeout=60)
@@ -689,10 +690,10 @@ async def test_closed_scope_is_a_closed_endpoint(endpoints: Endpoints) -> None:
     """Tasks cannot be made any more, neither for calling nor for serving."""
     caller, server = await _pair(endpoints)
 
-    async def wait(request: Get, peer: Peer) -> Value:
-        return Value(None)
+    async def wait(request: Read, peer: Peer) -> Values:
+        return Values([None])
 
-    server.rpc.register(Get, wait)
+    server.rpc.register(Read, wait)
     await server.scope.close()
     with pytest.raises(ClosedError):
         await caller.rpc.call(server.address, GET, timeout=5)
@@ -704,13 +705,13 @@ async def test_closed_scope_is_a_closed_endpoint(endpoints: Endpoints) -> None:
 async def test_a_handler_that_a_close_overtakes_is_closed(endpoints: Endpoints) -> None:
     """Otherwise Python warns at shutdown that a coroutine was never awaited."""
     caller, server = await _pair(endpoints)
-    handling = asyncio.Queue[Value]().get()
+    handling = asyncio.Queue[Values]().get()
 
-    def close_first(request: Get, peer: Peer) -> Any:  # Any: the coroutine
+    def close_first(request: Read, peer: Peer) -> Any:  # Any: the coroutine
         caller.scope.spawn(server.scope.close(), name="close")
         return handling
 
-    server.rpc.register(Get, close_first)
+    server.rpc.register(Read, close_first)
     call = caller.rpc.call(server.address, GET, timeout=60)
 
     await eventually(lambda: inspect.getcoroutinestate(handling) == inspect.CORO_CLOSED)
@@ -738,13 +739,13 @@ async def test_close_flushes_a_reply_that_exceeds_the_buffer_of_the_socket(
     caller, server = await _pair(endpoints)
     closing: list[asyncio.Future[None]] = []
 
-    def answer_and_close(request: Drain, peer: Peer) -> Value:
+    def answer_and_close(request: Drain, peer: Peer) -> Values:
         for connection in server.rpc._inbound:
             assert connection.stream is not None
             sock = connection.stream.get_extra_info("socket")
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
         closing.append(asyncio.ensure_future(server.rpc.close()))
-        return Value(value=bytes(1 << 20))
+        return Values([bytes(1 << 20)])
 
     server.rpc.register(Drain, answer_and_close)
 

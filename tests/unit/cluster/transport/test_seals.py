@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import socket
 from collections.abc import Callable
 from itertools import pairwise
 from unittest.mock import Mock
@@ -13,7 +11,7 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.maps.messages import Get, Value
+from cache.cluster.calls.messages import Read, Values
 from cache.cluster.transport.handshake import MAC_BYTES, Side
 from cache.cluster.transport.inbound import Peer
 from cache.cluster.transport.messages import Proof
@@ -23,7 +21,6 @@ from cache.cluster.transport.seals import (
     PAYLOAD_BYTES_MAX,
     Opener,
     Sealer,
-    is_of_same_user,
     seal_large,
 )
 from cache.cluster.transport.turns import ROUND_STEPS, SLICE_BYTES
@@ -31,7 +28,15 @@ from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
 from cache.errors import CacheError, RemoteProtocolError
-from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, Relay, eventually
+from tests.unit.cluster.transport.support import (
+    GET,
+    Endpoint,
+    Endpoints,
+    Relay,
+    eventually,
+    get,
+    key_of,
+)
 from tests.unit.cluster.transport.test_one_way import notice
 
 KEY = b"k" * 32
@@ -120,11 +125,11 @@ async def _serving(endpoints: Endpoints) -> tuple[Endpoint, Endpoint, list[bytes
     caller, server = await endpoints.member(secret=SECRET), await endpoints.member(secret=SECRET)
     served: list[bytes] = []
 
-    def serve(request: Get, peer: Peer) -> Value:
-        served.append(request.key)
-        return Value(request.key)
+    def serve(request: Read, peer: Peer) -> Values:
+        served.append(key_of(request))
+        return Values([key_of(request)])
 
-    server.rpc.register(Get, serve)
+    server.rpc.register(Read, serve)
     return caller, server, served
 
 
@@ -135,7 +140,9 @@ async def test_a_stranger_who_relays_a_handshake_gets_nothing_served(
     """It has seen both proofs pass, but does not know the secret."""
     caller, server, served = await _serving(endpoints)
     async with Relay(server.address) as relay:
-        assert Value(b"key") == await caller.rpc.call(relay.address, GET, timeout=5, anybody=True)
+        assert Values([b"key"]) == await caller.rpc.call(
+            relay.address, GET, timeout=5, anybody=True
+        )
         forged = 9 * encode_frame(frames.REQUEST, 9, encode_message(GET))
         assert relay.to_member is not None
 
@@ -143,19 +150,6 @@ async def test_a_stranger_who_relays_a_handshake_gets_nothing_served(
 
         await eventually(lambda: server.count("malformed") == 1)
         assert [b"key"] == served
-
-
-@pytest.mark.skipif(not hasattr(socket, "SO_PEERCRED"), reason="the system names no peer")
-def test_a_unix_socket_is_private_only_within_one_user(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another user at the other end may be a relay, so such a stream needs tags."""
-    near, far = socket.socketpair()
-    with near, far:
-        assert is_of_same_user(near)
-
-        other = os.geteuid() + 1
-        monkeypatch.setattr(os, "geteuid", lambda: other)
-
-        assert not is_of_same_user(near)
 
 
 @pytest.mark.parametrize("end", [None, -1], ids=["a frame", "the start of a frame"])
@@ -194,9 +188,9 @@ async def test_large_values_pass_an_authenticated_stream(endpoints: Endpoints) -
     caller, server, served = await _serving(endpoints)
     large = bytes(range(256)) * 9000
 
-    answer = await caller.rpc.call(server.address, Get("m", 1, large, backup=False), timeout=10)
+    answer = await caller.rpc.call(server.address, get(large), timeout=10)
 
-    assert Value(large) == answer
+    assert Values([large]) == answer
     assert [large] == served
 
 
@@ -207,7 +201,9 @@ async def test_a_call_reaches_no_other_member_than_the_one_it_is_for(endpoints: 
     async with Relay(server.address) as relay:
         with pytest.raises(CacheError, match="advertises another address"):
             await caller.rpc.call(relay.address, GET, timeout=5)
-        assert Value(b"key") == await caller.rpc.call(relay.address, GET, timeout=5, anybody=True)
+        assert Values([b"key"]) == await caller.rpc.call(
+            relay.address, GET, timeout=5, anybody=True
+        )
         with pytest.raises(CacheError, match="advertises another address"):
             await caller.rpc.call(relay.address, GET, timeout=5)
     assert [b"key"] == served
@@ -240,7 +236,7 @@ async def test_a_member_is_reached_once_it_has_its_address_back(
             with pytest.raises(CacheError, match="advertises another address"):
                 await caller.rpc.call(relay.address, GET, timeout=5)
 
-        assert Value(b"key") == await caller.rpc.call(relay.address, GET, timeout=5)
+        assert Values([b"key"]) == await caller.rpc.call(relay.address, GET, timeout=5)
 
 
 async def test_a_link_to_another_member_is_closed_once_it_is_idle(endpoints: Endpoints) -> None:
@@ -252,7 +248,7 @@ async def test_a_link_to_another_member_is_closed_once_it_is_idle(endpoints: End
         await caller.rpc.call(relay.address, GET, timeout=5, anybody=True)
         pending = caller.rpc.call(relay.address, GET, timeout=5, anybody=True)
         caller.rpc._keep_alive()
-        assert Value(b"key") == await pending
+        assert Values([b"key"]) == await pending
 
         caller.rpc._keep_alive()
 

@@ -13,9 +13,9 @@ import pytest
 import trustme
 
 from cache.cluster import ClusterConfig, Node
+from cache.cluster.calls.messages import Read, Values
 from cache.cluster.config import LimitsConfig, TlsConfig
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get, Value
 from cache.cluster.transport.sockets import SocketTransport
 from cache.errors import ConfigError, JoinRefusedError, UnavailableError
 from cache.metrics import Metrics
@@ -324,8 +324,8 @@ async def test_a_certificate_without_the_secret_cannot_relay_a_handshake(
     """TLS streams carry no tags, so the holder could otherwise send its own requests afterwards."""
     tls = issue()
     caller, server = [await endpoints.member(tls=tls, secret="a long secret") for _ in range(2)]
-    server.rpc.register(Get, lambda request, peer: Value(b"v"))
-    assert Value(b"v") == await caller.rpc.call(server.address, GET, timeout=5)
+    server.rpc.register(Read, lambda request, peer: Values([b"v"]))
+    assert Values([b"v"]) == await caller.rpc.call(server.address, GET, timeout=5)
     assert caller.rpc._links[server.address]._sealer is None
 
     async with Relay(server.address, tls) as stranger:

@@ -7,51 +7,30 @@ from typing import Any
 
 import pytest
 
-from cache.cluster.maps.messages import Get, Value
-from cache.cluster.transport.handshake import Side
+from cache.cluster.calls.messages import Read, Values
 from cache.cluster.transport.link import Link, ReroutedError
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
 from cache.errors import UnavailableError
-from tests.unit.cluster.transport.support import GET, Endpoint, Endpoints, Relay, eventually
+from tests.unit.cluster.transport.support import (
+    GET,
+    Endpoint,
+    Endpoints,
+    Relay,
+    eventually,
+    get,
+)
 
-LARGE = Value(b"x" * 300_000)
+LARGE = Values([b"x" * 300_000])
 
 
 async def _tunnel(endpoints: Endpoints, **config: Any) -> tuple[Endpoint, Endpoint, Link]:
     """Return a caller, its relay, and its link to a third member, which has yet to open."""
     caller, relay, server = [await endpoints.member(**config) for _ in range(3)]
-    server.rpc.register(Get, lambda request, peer: LARGE)
+    server.rpc.register(Read, lambda request, peer: LARGE)
     relay.rpc.detours.members = lambda: [server.address]
     link = caller.rpc._links[server.address] = caller.rpc._dial(server.address, relay.address)
     return caller, relay, link
-
-
-async def test_a_tunnel_is_sealed_even_if_one_of_its_streams_is_private(
-    endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The caller reaches its relay by a Unix socket, and the relay reaches another host by TCP."""
-    caller, relay, link = await _tunnel(endpoints, secret="a long secret")
-    monkeypatch.setattr(
-        "cache.cluster.transport.connection.is_of_same_user",
-        lambda sock: relay.address.endswith(f":{sock.getpeername()[1]}"),
-    )
-
-    assert LARGE == await caller.rpc.call(link.address, GET, timeout=5)
-    assert link._opener is not None
-
-
-async def test_a_relayed_stream_is_not_private_whatever_its_hello_says(
-    endpoints: Endpoints, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The handshake of a direct link passes through a sibling, and a request without a tag follows."""
-    monkeypatch.setattr("cache.cluster.transport.connection.is_of_same_user", lambda sock: True)
-    caller, _, link = await _tunnel(endpoints, secret="a long secret")
-    link._peer_handshake = caller.rpc._handshake(Side.INITIATOR)
-    monkeypatch.setattr(link, "_seal", lambda *keys: None)
-
-    with pytest.raises(ReroutedError):
-        await caller.rpc.call(link.address, Get("m", 1, b"k" * 99, False), timeout=5)
 
 
 async def test_a_relay_rejects_a_caller_that_dialled_another_address(endpoints: Endpoints) -> None:
@@ -90,9 +69,7 @@ async def test_a_caller_rejects_the_mark_of_a_relay(endpoints: Endpoints) -> Non
 async def test_a_large_request_passes_a_sealed_tunnel(endpoints: Endpoints) -> None:
     caller, _, link = await _tunnel(endpoints, secret="a long secret")
 
-    assert LARGE == await caller.rpc.call(
-        link.address, Get("m", 1, bytes(300_000), False), timeout=5
-    )
+    assert LARGE == await caller.rpc.call(link.address, get(bytes(300_000)), timeout=5)
 
 
 async def test_a_tunnel_leads_only_to_a_member(endpoints: Endpoints) -> None:

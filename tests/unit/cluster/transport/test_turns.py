@@ -3,7 +3,7 @@
 import asyncio
 from unittest.mock import Mock
 
-from cache.cluster.maps.messages import Get, Value
+from cache.cluster.calls.messages import Read, Values
 from cache.cluster.transport.turns import ROUND_CLIENTS, ROUND_STEPS, Turns
 from tests.unit.cluster.transport.support import GET, Endpoints
 
@@ -12,13 +12,13 @@ async def test_clients_together_get_few_requests_in_one_iteration(endpoints: End
     member = await endpoints.member()
     counts = [0]
 
-    def serve(request: Get, peer: object) -> Value:
+    def serve(request: Read, peer: object) -> Values:
         if not counts[-1]:
             asyncio.get_running_loop().call_soon(counts.append, 0)
         counts[-1] += 1
-        return Value(None)
+        return Values([None])
 
-    member.rpc.register(Get, serve)
+    member.rpc.register(Read, serve)
     clients = [endpoints.client(), endpoints.client()] * 3 * ROUND_STEPS
 
     await asyncio.gather(*(one.rpc.call(member.address, GET, timeout=15) for one in clients))

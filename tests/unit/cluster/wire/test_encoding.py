@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.maps.messages import Get, Set, Value
-from cache.cluster.replication.messages import KeyVersion, Versions
+from cache.cluster.calls.messages import Raised, Ran, Read, Run, Values
 from cache.cluster.transport.messages import Hello
 from cache.cluster.wire.encoding import (
     decode_greeting,
@@ -26,14 +25,14 @@ DECODERS: list[Callable[[bytes], object]] = [decode_request, decode_reply, decod
 
 def test_request_survives() -> None:
     """A decoded request equals the one sent."""
-    request = Set("users", 7, b"key", b"\x00\xff", 1.5, 7)
+    request = Run(7, 1, [(2, 1.5, b"\x00\xff")])
 
     assert decode_request(encode_message(request)) == request
 
 
 def test_reply_with_nested_records_survives() -> None:
     """Records inside messages are typed too."""
-    reply = Versions([KeyVersion("m", b"k", 2**60, 2**32 - 1)])
+    reply = Ran([b"", 1, Raised("CodecError", "why")])
 
     assert decode_reply(encode_message(reply)) == reply
 
@@ -48,7 +47,7 @@ def test_greeting_survives() -> None:
 def test_reply_is_not_a_request() -> None:
     """Each decoder knows only what may pass in its direction."""
     with pytest.raises(RemoteProtocolError):
-        decode_request(encode_message(Value(b"x")))
+        decode_request(encode_message(Values([b"x"])))
     with pytest.raises(RemoteProtocolError):
         decode_greeting(encode_message(Done()))
 
@@ -59,24 +58,24 @@ def test_reply_is_not_a_request() -> None:
     [
         b"",
         b"\xc1",
-        b"\x91\x3c",
+        b"\x91\x32",
         b"\x91" * 100_000 + b"\xc0",
-        b"\x92\x3c" + b"\x91" * 100_000 + b"\xc0",
+        b"\x92\x32" + b"\x91" * 100_000 + b"\xc0",
         b"\x81\xa1a" * 100_000 + b"\xc0",
         b"\xdd\xff\xff\xff\xff",
         b"\xdf\xff\xff\xff\xff",
         b"\xc6\xff\xff\xff\xffabc",
-        b"\x95\x3c\xa2\xff\xfe\x01\xc4\x00\xc2",
-        msgspec.msgpack.encode([60, "m", 1.5, b"k", False]),
-        msgspec.msgpack.encode([60, "m", 1, b"k", False, "more"]),
-        msgspec.msgpack.encode([60, "m", "1", b"k", False]),
+        b"\x95\x32\xa2\xff\xfe\x01\xc4\x00\xc2",
+        msgspec.msgpack.encode([50, "m", 1.5, [0], ["k"]]),
+        msgspec.msgpack.encode([50, "m", 1, [0], ["k"], "more"]),
+        msgspec.msgpack.encode([50, "m", "1", [0], ["k"]]),
         msgspec.msgpack.encode([9999]),
         msgspec.msgpack.encode(Done()) + b"\x00",
     ],
     ids=lambda value: value[:12].hex() if isinstance(value, bytes) else value.__name__,
 )
 def test_bad_bytes_are_the_peers_fault(decode: Callable[[bytes], object], body: bytes) -> None:
-    """Whatever a peer sends raises RemoteProtocolError and nothing else (design.md, invariant 8)."""
+    """Whatever a peer sends raises RemoteProtocolError and nothing else."""
     with pytest.raises(RemoteProtocolError):
         decode(body)
 
@@ -94,7 +93,7 @@ def test_random_bytes_raise_nothing_else(body: bytes) -> None:
 @given(position=st.integers(0, 40), byte=st.integers(0, 255))
 def test_one_changed_byte_raises_nothing_else(position: int, byte: int) -> None:
     """The same for a valid message with one byte changed."""
-    body = bytearray(encode_message(Get("users", 7, b"key" * 5, False)))
+    body = bytearray(encode_message(Read("users", 7, [3], ["key" * 5])))
     body[position % len(body)] = byte
 
     try:
@@ -105,11 +104,11 @@ def test_one_changed_byte_raises_nothing_else(position: int, byte: int) -> None:
 
 def test_number_that_does_not_fit_is_the_callers_mistake() -> None:
     """MessagePack integers have 64 bits."""
-    with pytest.raises(CodecError, match="Get"):
-        encode_message(Get("m", 2**65, b"k", False))
+    with pytest.raises(CodecError, match="Read"):
+        encode_message(Read("m", 2**65, [], []))
 
 
 def test_text_that_is_no_unicode_is_the_callers_mistake() -> None:
     """Lone surrogates have no UTF-8 form."""
-    with pytest.raises(CodecError, match="Get"):
-        encode_message(Get("\ud800", 1, b"k", False))
+    with pytest.raises(CodecError, match="Read"):
+        encode_message(Read("\ud800", 1, [], []))

@@ -10,12 +10,8 @@ from hypothesis import strategies as st
 
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import (
-    FIRST_BUFFER_BYTES,
-    HEADER_BYTES,
-    LARGE_BODY_BYTES,
     FrameParser,
     encode_frame,
-    encode_header,
 )
 from cache.errors import RemoteProtocolError
 
@@ -29,11 +25,6 @@ def test_layout_is_length_kind_id_body() -> None:
     frame = encode_frame(frames.REQUEST, 0x0102, b"ab")
 
     assert frame == b"\x00\x00\x00\x0b" + b"\x02" + b"\x00\x00\x00\x00\x00\x00\x01\x02" + b"ab"
-
-
-def test_header_and_body_make_a_frame() -> None:
-    """A large body is written beside its header instead of being joined to it."""
-    assert encode_header(frames.REPLY, 7, 3) + b"abc" == encode_frame(frames.REPLY, 7, b"abc")
 
 
 @given(sent=FRAMES, cuts=st.lists(st.integers(1, 40), max_size=40))
@@ -116,97 +107,3 @@ def test_large_body_in_pieces_is_whole() -> None:
         received += parser.feed(stream[offset : offset + 65_537])
 
     assert received == [(2, 1, body), (2, 2, b"next")]
-
-
-def _receive_in_place(parser: FrameParser, data: bytes, piece: int) -> None:
-    """Put bytes where the parser's body wants them, as a socket does."""
-    while data:
-        assert parser.body is not None
-        rest = parser.body.rest()
-        count = min(piece, len(rest), len(data))
-        rest[:count] = data[:count]
-        parser.body.advance(count)
-        data = data[count:]
-
-
-@pytest.mark.parametrize(
-    "size", [LARGE_BODY_BYTES, FIRST_BUFFER_BYTES, FIRST_BUFFER_BYTES + 1, 5 * FIRST_BUFFER_BYTES]
-)
-@pytest.mark.parametrize("begun", [0, 1, LARGE_BODY_BYTES - 100])
-def test_large_body_received_in_place_is_whole(size: int, begun: int) -> None:
-    """However large, and however much of it came with its header; what follows is cut as ever."""
-    body = bytes(range(251)) * (size // 251) + b"x" * (size % 251)
-    frame = encode_frame(2, 1, body)
-    parser = FrameParser(10 * FIRST_BUFFER_BYTES)
-
-    assert parser.feed(frame[: HEADER_BYTES + begun]) == []
-    _receive_in_place(parser, body[begun:], piece=300_001)
-
-    assert parser.feed(encode_frame(3, 2, b"next")) == [(2, 1, body), (3, 2, b"next")]
-    assert parser.body is None
-
-
-@given(
-    sizes=st.lists(
-        st.sampled_from([0, 10, LARGE_BODY_BYTES - 9, LARGE_BODY_BYTES, LARGE_BODY_BYTES + 5000]),
-        max_size=6,
-    ),
-    cuts=st.lists(st.tuples(st.booleans(), st.integers(1, 90_000)), max_size=12),
-)
-def test_frames_survive_any_mixture_of_pieces_and_places(
-    sizes: list[int], cuts: list[tuple[bool, int]]
-) -> None:
-    """Whether a piece is fed, or put where a large body wants it: the same frames come out."""
-    sent = [(frames.OUT_OF_BAND, n, bytes([n]) * size) for n, size in enumerate(sizes)]
-    stream = b"".join(encode_frame(*frame) for frame in sent)
-    parser = FrameParser(1 << 20)
-    received: list[frames.Frame] = []
-
-    for in_place, cut in cuts:
-        if in_place and parser.body is not None and not parser.body.is_complete:
-            count = min(cut, len(parser.body.rest()), len(stream))
-            _receive_in_place(parser, stream[:count], piece=30_000)
-        else:
-            count = cut
-            received += parser.feed(stream[:count])
-        stream = stream[count:]
-    received += parser.feed(stream)
-
-    assert received == sent
-    assert parser.held_bytes == 0
-
-
-def test_large_body_received_in_place_is_not_copied() -> None:
-    """The memory that was received into is what is handed out."""
-    parser = FrameParser(1 << 20)
-    parser.feed(encode_header(frames.OUT_OF_BAND, 0, LARGE_BODY_BYTES))
-    _receive_in_place(parser, b"v" * LARGE_BODY_BYTES, piece=10_000)
-    body = parser.body
-    assert body is not None
-
-    ((_, _, received),) = parser.feed(b"")
-
-    assert received is body.frame()[2]
-
-
-def test_announced_length_sets_little_aside() -> None:
-    """A header is believed for 2 MiB; the rest follows what has come, by no more than as much again."""
-    parser = FrameParser(1 << 30)
-
-    parser.feed(encode_header(frames.OUT_OF_BAND, 0, 1 << 29))
-    announced = parser.held_bytes
-    _receive_in_place(parser, bytes(FIRST_BUFFER_BYTES), piece=FIRST_BUFFER_BYTES)
-    _receive_in_place(parser, b"x", piece=1)
-
-    assert announced == FIRST_BUFFER_BYTES
-    assert parser.held_bytes == 2 * FIRST_BUFFER_BYTES
-
-
-def test_body_is_large_only_within_the_limit() -> None:
-    """Before the handshake the limit is 4 KiB: a stranger's body is never received in place."""
-    parser = FrameParser(frames.GREETING_BYTES_MAX)
-
-    with pytest.raises(RemoteProtocolError, match="outside"):
-        parser.feed(encode_header(frames.OUT_OF_BAND, 0, LARGE_BODY_BYTES))
-
-    assert parser.held_bytes == 0

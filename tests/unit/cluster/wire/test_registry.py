@@ -11,6 +11,7 @@ import msgspec
 
 import cache.cluster
 from cache.cluster.raft.messages import Message
+from cache.cluster.replication.messages import Item
 from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
 
 
@@ -23,6 +24,7 @@ def tagged_classes() -> set[type[msgspec.Struct]]:
         if isinstance(value, type)
         and issubclass(value, msgspec.Struct)
         and value.__struct_config__.tag is not None
+        and value not in get_args(Item)  # They have a decoder and tags of their own.
     }
 
 
