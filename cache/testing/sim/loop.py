@@ -40,15 +40,23 @@ class SimTask(asyncio.Task[T]):
         return self._number
 
 
+class Oscillator:
+    """The monotonic clock that the processes of one host share."""
+
+    def __init__(self, since: float, reading: float) -> None:
+        self.since, self.reading = since, reading
+        """An instant of virtual time, and what the clock showed then."""
+        self.drift = 0.0
+        """Fraction by which it runs fast, or slow if negative."""
+
+
 class SimLoop(asyncio.AbstractEventLoop):
     """The event loop of one simulated process. Methods not listed here raise `NotImplementedError`."""
 
-    def __init__(self, kernel: Kernel, name: str) -> None:
+    def __init__(self, kernel: Kernel, name: str, oscillator: Oscillator | None = None) -> None:
         self.kernel = kernel
         self.lane = Lane(kernel, name, partial(events._set_running_loop, self))
         self.name = name
-        self.drift = 0.0
-        """Fraction by which this process's clocks run fast, or slow if negative."""
         self.errors: list[dict[str, Any]] = []  # Any: asyncio's exception context
         self.tasks: dict[SimTask[Any], None] = {}  # Any: results are not used here
         self._task_count = 0
@@ -56,24 +64,25 @@ class SimLoop(asyncio.AbstractEventLoop):
         # Every future calls these two, so they are built-in callables, which need no Python frame.
         self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
         self.get_debug = bool  # type: ignore[method-assign]  # False: debug mode reads the real clock.
-        self._origin = 1000.0 + kernel.random(f"origin/{name}").uniform(0, 1000)
-        self._anchor = (kernel.now, self._origin)
+        reading = 1000.0 + kernel.random(f"origin/{name}").uniform(0, 1000)
+        self.oscillator = oscillator or Oscillator(kernel.now, reading)
+        self._origin = self.time()
 
     # -- time --------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Return this process's monotonic clock, seconds; the origin differs for each process."""
-        since, reading = self._anchor
-        return reading + (self.kernel.now - since) * (1 + self.drift)
+        """Return this process's monotonic clock, seconds; the origin differs for each host."""
+        clock = self.oscillator
+        return clock.reading + (self.kernel.now - clock.since) * (1 + clock.drift)
 
     def elapsed(self) -> float:
         """Return the seconds since this process started, by its own clock."""
         return self.time() - self._origin
 
     def set_drift(self, drift: float) -> None:
-        """Let the clocks run fast or slow from now on."""
-        self._anchor = (self.kernel.now, self.time())
-        self.drift = drift
+        """Let the host's clocks run fast or slow from now on."""
+        clock = self.oscillator
+        clock.since, clock.reading, clock.drift = self.kernel.now, self.time(), drift
 
     # -- callbacks ---------------------------------------------------------------------------
 
@@ -116,7 +125,7 @@ class SimLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.TimerHandle:
         """Run a callback at an instant of this process's clock."""
         handle = asyncio.TimerHandle(when, callback, args, self, context)
-        delay = (when - self.time()) / (1 + self.drift)
+        delay = (when - self.time()) / (1 + self.oscillator.drift)
         now = self.kernel.now
         # A tiny delay must not round to zero, or code that waits again for the remainder would stop the time.
         due_at = math.nextafter(now, math.inf) if delay > 0 and now + delay == now else now + delay

@@ -29,7 +29,7 @@ from cache.cluster.ids import Address, format_address, parse_address
 from cache.storage import Identity, Storage
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.kernel import Kernel
-from cache.testing.sim.loop import SimLoop
+from cache.testing.sim.loop import Oscillator, SimLoop
 from cache.testing.sim.network import SimNetwork, SimTransport
 
 T = TypeVar("T")
@@ -70,7 +70,8 @@ class SimProcess:
         self._world = world
         self.name = name
         self.host = host
-        self.loop = SimLoop(world.kernel, name)  # type: ignore[abstract]  # the rest is not needed
+        self.loop = SimLoop(world.kernel, name, world.oscillators.get(host))  # type: ignore[abstract]  # the rest is not needed
+        world.oscillators[host] = self.loop.oscillator
         self.clock = SimClock(world.kernel, self.loop)
         self._transports: list[SimTransport] = []
         self.on_kill: list[Callable[[], None]] = []
@@ -193,6 +194,8 @@ class World:
         self.network = SimNetwork(self.kernel)
         self.rng = self.kernel.random("workload")
         """Randomness for the scenario itself."""
+        self.oscillators: dict[str, Oscillator] = {}
+        """The clock of each host. A store that outlives its process goes on by it."""
         self._processes: list[SimProcess] = []
         self._disks: dict[tuple[str, str], SimDisk] = {}
         self._disk_count = 0
