@@ -86,8 +86,16 @@ def _is_awaited(services: Services) -> bool:
     """Return whether a member that stays has yet to take over partitions or votes."""
     placement, me = services.placement, services.placement.member
     staying = [one for one in services.membership.members() if one.id != me and not one.leaving]
-    if placement.standing.refusal is not None or not staying:
+    if placement.standing.refusal is not None:
         return False
+    if not staying:
+        joiners = services.membership.joiners()
+        return placement.wish == "drain" and any(
+            services.membership.member(one) is None for one in joiners
+        )
     if placement.wish == "drain" and services.consensus.voting():
         return True
-    return not (placement.has_left or placement.is_last)
+    is_unseated = any(one.holds_data and one.id not in placement.table.present for one in staying)
+    return not placement.has_left and (
+        not placement.is_last or (is_unseated and placement.wish == "drain")
+    )

@@ -204,6 +204,10 @@ class MembershipService:
         """Return the addresses that the settings and the last discovery have named, except this member's."""
         return self._swim.other_peers()
 
+    def listed(self) -> tuple[Address, ...]:
+        """Return `peers` and this member's address, or nothing if no address at all has been named."""
+        return (*self.peers(), self.local().address) if self._swim.peers else ()
+
     def joiners(self) -> dict[MemberId, float]:
         """Return the nodes that have just requested to join, with the instant until which each may."""
         now = self._clock.monotonic()

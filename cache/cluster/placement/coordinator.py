@@ -177,16 +177,12 @@ class Coordinator:
             return None
         order = {member.id: number for number, member in enumerate(membership.members())}
         refused = self._placement.refused_at
-        for address in [one for one, at in refused.items() if at < began_at - self._timing.confirm]:
-            del refused[address]
+        recent = {one: at for one, at in refused.items() if began_at - at < self._timing.confirm}
         survey = Survey(
             reports=dict(sorted(reports.items(), key=lambda one: order.get(one[0], len(order)))),
-            refusing={one for one, at in refused.items() if at >= began_at or one not in asked},
+            refusing={one for one, at in recent.items() if at >= began_at or one not in asked},
             aliases=aliases,
             alive=order,
-            listed={*membership.peers(), membership.local().address}
-            if membership.peers()
-            else None,
             waited=max(0.0, began_at - self._failing_since),
             timing=self._timing,
             lets_all_serve=self._config.member_quorum == 1,

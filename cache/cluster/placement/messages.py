@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import Address, MemberId
 from cache.cluster.placement.table import Number, Seat, Table, Version
 from cache.cluster.wire.messages import Seconds, WireMessage
 
@@ -49,6 +49,8 @@ class Report(WireMessage, frozen=True, tag=31):
     witnessed: tuple[MemberId, ...] = ()
     """Members that ended while they had promised to take no table without this one."""
     wish: Wish = "stay"
+    listed: tuple[Address, ...] = ()
+    """The addresses in its `peers` and its discovery."""
     caught_up: dict[MemberId, list[Partition]] = {}  # noqa: RUF012
     """The joining replicas of its partitions that are complete, and that its writes wait for."""
     lagging: tuple[MemberId, ...] = ()

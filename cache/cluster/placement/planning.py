@@ -139,7 +139,9 @@ class _Draft:
                 elif seat.store not in {one.store for one in self.seats.values() if one.store}:
                     absent_at = now if seat.absent_at is None else seat.absent_at
                     absent_at = now - ABSENCE if self._is_first else absent_at
-                    patience = REMEMBERED if seat.is_kept else ABSENCE
+                    patience = (
+                        REMEMBERED if seat.is_kept and not survey.is_unlisted(seat) else ABSENCE
+                    )
                     if seat.weight and survey.may_return(seat) and now - absent_at < patience:
                         self._names[seat.id] = seat.id
                         self.seats[seat.id] = replace(seat, absent_at=absent_at)
@@ -157,7 +159,14 @@ class _Draft:
         absent_at = None
         if report.wish == "resign" and has_heir:
             absent_at = earlier.absent_at if earlier and earlier.absent_at else now
-        is_listed = bool(earlier and earlier.is_listed) or seat.address in (survey.listed or ())
+        # A discovery drops a member before it goes, so only a newcomer's list can take this back.
+        was_listed = earlier is not None and earlier.is_listed
+        judges = (
+            one
+            for one in survey.reports.values()
+            if not was_listed or one.seat.id not in self._base.present
+        )
+        is_listed = all(seat.address in one.listed for one in judges)
         self.seats[seat.id] = replace(seat, since=since, is_listed=is_listed, absent_at=absent_at)
 
     def candidates(self) -> list[Candidate]:

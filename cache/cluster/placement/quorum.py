@@ -29,8 +29,6 @@ class Survey:
     """Further addresses at which one of the members has reported."""
     alive: Collection[MemberId] = ()
     """The members that gossip takes for alive."""
-    listed: Collection[Address] | None = None
-    """The addresses in `peers` and the discovery, or None if there are none."""
     waited: float = 0.0
     """Seconds since the first of the failed rounds before this one."""
     timing: Timing = field(default_factory=Timing)
@@ -47,6 +45,11 @@ class Survey:
         """The reports by their address."""
         return {report.seat.address: report for report in self.reports.values()}
 
+    @cached_property
+    def listed(self) -> Collection[Address]:
+        """The addresses that the `peers` or the discovery of any member name."""
+        return {address for report in self.reports.values() for address in report.listed}
+
     def vote_of(self, seat: Seat) -> Report | None:
         """Return the report of the very process and store that a seat names."""
         report = self.reports.get(seat.id)
@@ -59,8 +62,8 @@ class Survey:
         return report if is_related or report is self.vote_of(seat) else None
 
     def is_unlisted(self, seat: Seat) -> bool:
-        """Return whether the discovery has named a seat's address, and no longer does."""
-        return seat.is_listed and self.listed is not None and seat.address not in self.listed
+        """Return whether all members have named a seat's address, and none does any more."""
+        return seat.is_listed and bool(self.listed) and seat.address not in self.listed
 
     def _is_replaced(self, seat: Seat) -> bool:
         has_reported = seat.address in self.by_address or seat.address in self.aliases
@@ -68,13 +71,15 @@ class Survey:
 
     def has_ended(self, seat: Seat) -> bool:
         """Return whether a seat's process, which has not reported, is known to run no more."""
-        return self._is_replaced(seat) or seat.address in self.refusing or self.is_unlisted(seat)
+        return self._is_replaced(seat) or seat.address in self.refusing
+
+    def is_gone(self, seat: Seat) -> bool:
+        """Return whether a seat does not count as a side of a split. An unlisted one may still run."""
+        return self.has_ended(seat) or self.is_unlisted(seat)
 
     def may_return(self, seat: Seat) -> bool:
         """Return whether a seat's store, which has not reported, may still come back."""
-        if self._is_replaced(seat) or self.is_unlisted(seat):
-            return False
-        return seat.is_kept or seat.address not in self.refusing
+        return not self._is_replaced(seat) and (seat.is_kept or seat.address not in self.refusing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +159,7 @@ def _rivals_if_quorate(table: Table, survey: Survey) -> tuple[Seat, ...] | None:
 
 
 def _still_running(seats: Collection[Seat], survey: Survey) -> tuple[Seat, ...]:
-    running = {seat.address: seat for seat in seats if not survey.has_ended(seat)}
+    running = {seat.address: seat for seat in seats if not survey.is_gone(seat)}
     return () if survey.lets_all_serve else tuple(running.values())
 
 
@@ -188,7 +193,7 @@ def _are_lost(missing: list[Seat], survey: Survey) -> bool:
     """Return whether members have ended, or have been silent for longer than a short pause."""
     is_long = survey.waited >= survey.timing.split
     return all(
-        survey.has_ended(seat) or (is_long and seat.id not in survey.alive) for seat in missing
+        survey.is_gone(seat) or (is_long and seat.id not in survey.alive) for seat in missing
     )
 
 
@@ -199,11 +204,15 @@ def _without_quorum(heads: list[Table], survey: Survey) -> Verdict | Refusal:
     for table in heads:
         voters = {seat.store: seat for one in _electorates(table, survey) for seat in one}
         votes = sum(survey.vote_of(seat) is not None for seat in voters.values())
-        silent = [s for s in voters.values() if not survey.vote_of(s) and not survey.has_ended(s)]
+        silent = [s for s in voters.values() if not survey.vote_of(s) and not survey.is_gone(s)]
         is_minority |= 0 < votes < len(silent)
         is_slow |= votes > 0 and not _are_lost(silent, survey)
         for seat in _who_may_know(tuple(voters.values()), table, votes > 0):
-            if not survey.heir_of(seat, table) and survey.may_return(seat):
+            if (
+                not survey.heir_of(seat, table)
+                and survey.may_return(seat)
+                and not survey.is_unlisted(seat)
+            ):
                 missing[seat.address] = seat
     if is_slow:
         return Refusal(None)
@@ -218,7 +227,7 @@ def _without_quorum(heads: list[Table], survey: Survey) -> Verdict | Refusal:
             f"waiting for {names}, which may have later writes; start them, or the cache begins empty"
             f" after {ABSENCE:.0f} s"
         )
-    for address in survey.listed or ():
+    for address in sorted(survey.listed):
         if address not in survey.by_address:
             stranger = Seat(MemberId(address), "", address, is_kept=True, is_listed=True)
             missing.setdefault(address, stranger)

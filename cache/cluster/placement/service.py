@@ -132,7 +132,9 @@ class Placement:
 
     def note_refusal(self, address: Address) -> None:
         """Note that nobody listens at an address."""
-        self.refused_at[address] = now = self.clock.monotonic()
+        now = self.clock.monotonic()
+        recent = {one: at for one, at in self.refused_at.items() if now - at < self.timing.confirm}
+        self.refused_at = recent | {address: now}
         self.standing.note_end(address, now)
 
     # -- rounds --------------------------------------------------------------------------------
@@ -146,7 +148,9 @@ class Placement:
         report = self.standing.report(message, self._seat(), now, self._shelf.store.now())
         if self.standing.gathered_at == now:
             self.needs_round_since = math.inf
-        return self._holder.add_news(replace(report, wish=self.wish))
+        return self._holder.add_news(
+            replace(report, wish=self.wish, listed=self._membership.listed())
+        )
 
     def _seat(self) -> Seat:
         local, shelf = self._membership.local(), self._shelf

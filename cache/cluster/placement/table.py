@@ -42,7 +42,7 @@ class Seat(Struct, frozen=True, array_like=True):
     """Whether other processes read its store, so that its lease matters after its death."""
     is_draining: bool = False
     is_listed: bool = False
-    """Whether `peers` or the discovery has named its address."""
+    """Whether the `peers` or the discovery of every member have named its address."""
     since: Version = 0
     """The version from which it has been present without a break."""
     absent_at: float | None = None

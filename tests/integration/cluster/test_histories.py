@@ -104,8 +104,12 @@ async def test_three_pods_can_be_scaled_to_one_and_to_none(cluster):
 async def test_a_survivor_serves_once_the_discovery_lists_nobody_else(cluster):
     """The other two pods have vanished without a refusing port."""
     pods = []
+
+    async def find():
+        return list(pods)
+
     for _ in range(3):
-        member = await cluster.add_member(peers=(), discovery=PeersFunction(lambda: list(pods)))
+        member = await cluster.add_member(peers=(), discovery=PeersFunction(find))
         pods.append(member.address)
     await cluster.sleep(10)
     await cluster.wait_for_convergence(3)

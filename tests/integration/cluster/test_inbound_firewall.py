@@ -79,7 +79,7 @@ def test_a_node_joins_unchecked_only_if_no_member_reports(
 ) -> None:
     async def scenario(cluster: TestCluster) -> None:
         firewall.open_only(cluster, 0)
-        rpc, requests = node_of(cluster, 0)._rpc, count(1)
+        rpc, requests = node_of(cluster, 0)._services.context.rpc, count(1)
         call_back = rpc._handlers[CallBack]
 
         def fail_at_first(message: CallBack, peer: Peer) -> Reply | Awaitable[Reply]:
@@ -88,7 +88,7 @@ def test_a_node_joins_unchecked_only_if_no_member_reports(
             firewall.open = None
             return call_back(message, peer)
 
-        rpc.replace_handler(CallBack, fail_at_first)
+        rpc._handlers[CallBack] = fail_at_first
 
         await cluster.add_member()
 
@@ -225,7 +225,7 @@ def test_a_running_member_that_stops_accepting_connections_is_named(
         owner = await cluster.owner_of(0)
         caller, address = cluster.member(1 - owner), cluster.member(owner).address
         firewall.open_only(cluster, 1 - owner)
-        rpc = node_of(cluster, 1 - owner)._rpc
+        rpc = node_of(cluster, 1 - owner)._services.context.rpc
         await run_on(cluster, 1 - owner, lambda: rpc.disconnect(address))
 
         for _ in range(4):

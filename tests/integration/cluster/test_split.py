@@ -155,3 +155,16 @@ async def test_two_clusters_that_meet_keep_no_value_that_the_other_has_replaced(
     await cluster.add_member(peers=(first.address, other.address))
     await _heal(cluster)
     assert await other.map("users").get("both") is None
+
+
+@simulated(size=1, partition_count=8)
+async def test_members_that_name_only_some_peers_take_nobody_for_removed(cluster):
+    for index in range(3):
+        await cluster.add_member(peers=(cluster.member(index).address,))
+    await cluster.wait_for_convergence(4)
+    await _halve(cluster, [0, 1], [2, 3])
+    await cluster.sleep(35)
+    assert await _lock(cluster, 0)
+    with pytest.raises(NoQuorumError, match="other side of a split"):
+        await _lock(cluster, 3)
+    await _heal(cluster)
