@@ -15,7 +15,7 @@ import queue
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast, runtime_checkable
+from typing import Any, Protocol, TypeVar, cast
 
 from cache.background import (
     DEADLOCK_CHECK_INTERVAL,
@@ -56,12 +56,11 @@ Reader = Callable[..., Any]
 """A blocking `get(key, default)`."""
 
 
-@runtime_checkable
 class ReadsHere(Protocol):
     """A cache that has some of its entries in this process."""
 
     def read_here(self, key: Key, missing: object) -> object:
-        """Return a value from local memory, or else `missing`. Any thread may call this."""
+        """Return a value or `missing` without a wait, or else `UNKNOWN`. Any thread may call this."""
         ...
 
 
@@ -370,7 +369,6 @@ class LoopEngine:
         self._given_loop = loop
         self._is_member = isinstance(root, ConnectedCache) and root.is_member
         self._connected = root if isinstance(root, ConnectedCache) else None
-        self._read_here = root.read_here if isinstance(root, ReadsHere) else None
         watch(self, LoopEngine._in_child)
 
     def _in_child(self) -> None:
@@ -417,18 +415,9 @@ class LoopEngine:
     wait = run
 
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
-        """Return a blocking `get`. It reads owned keys and near cache entries in the calling thread."""
-        read_here = self._read_here
-        is_view = cache is not self.root
-
-        def get(key: Key, default: object = None) -> Any:
-            if read_here is not None:
-                value = read_here(cache._locate(key)[1] if is_view else key, ABSENT)
-                if value is not ABSENT:
-                    return value
-            return self.run(cache.get if loads else cache._peek, key, default)
-
-        return get
+        """Return a blocking `get`."""
+        read = cache.get if loads else cache._peek
+        return lambda key, default=None: self.run(read, key, default)
 
     def load(
         self,
@@ -441,10 +430,6 @@ class LoopEngine:
         min_ttl: float,
     ) -> Any:
         """Return the value of `key`; if this call is the one to load it, the factory runs in this thread."""
-        if is_counted(factory) and min_ttl <= 0 and (read_here := self._read_here) is not None:
-            value = read_here(cache._locate(key)[1], ABSENT)
-            if value is not ABSENT:
-                return value
         loop = self._loop()
         self._check_may_wait(loop)
         relay = FactoryRelay(loop, factory)

@@ -65,14 +65,14 @@ SCAN_KEYS: Final = 256
 class SyncCache(Generic[V]):
     """A thread-safe cache with blocking versions of the methods of `Cache`.
 
-    Calls on a `LocalCache` run in the calling thread, and so do hits of cluster keys that this member owns.
-    All other calls run on the cache's event loop. That is either the application's loop, or a background loop
-    that the whole process shares and that the first such call starts.
+    Calls run in the calling thread, except those to Redis and to a node in this process. They run on the
+    cache's event loop. That is either the application's loop, or a background loop that the whole process
+    shares and that the first such call starts.
 
     Interrupting a call (Ctrl-C) cancels its operation. In a thread that runs an event loop, only calls that
     stay in the thread work. The others would block that loop, and raise `WrongLoopError`; see `blocking`.
 
-    A forked child gets its own cache: a copy of a `LocalCache`, or a new member of a cluster.
+    A forked child gets its own cache: a copy of a `LocalCache`, or its own connections to a cluster.
 
     Args:
         cache: a cache or a URL, see `cache.open`.
@@ -160,8 +160,8 @@ class SyncCache(Generic[V]):
     def start(self) -> None:
         """Join the cluster now instead of at the first call; idempotent.
 
-        Call it when a worker starts, because a worker that has not joined holds no replicas. A host that has
-        not joined has no vote, and the others miss the entries in its dumps.
+        Call it when a worker starts, because a host whose member has not started holds no replicas and has
+        no vote.
         """
         root = self._cache._root()
         if isinstance(root, ConnectedCache) and not IS_INSPECTED.get():

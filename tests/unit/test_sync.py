@@ -709,14 +709,13 @@ async def test_on_a_thread_with_a_loop_a_local_cache_works(local: SyncCache[Any]
     assert local.cache._timer_loop is None
 
 
-async def test_on_a_thread_with_a_loop_a_cluster_gives_hits_and_refuses_the_rest() -> None:
+async def test_on_a_thread_with_a_loop_a_node_in_this_process_refuses_calls() -> None:
     """Which would hold that loop up; the remedy is said."""
     cluster = await asyncio.to_thread(SyncCache[Any].open, URLS["cluster"])
     await asyncio.to_thread(cluster.set, "k", 1)
 
-    assert 1 == cluster.get("k")
     for call in (
-        lambda: cluster.get("absent"),
+        lambda: cluster.get("k"),
         lambda: cluster.set("k", 2),
         lambda: cluster.get_or_set("absent", lambda: 1),
         cluster.close,
@@ -1044,7 +1043,6 @@ def test_a_call_blocks_another_loop_if_allowed() -> None:
     "url",
     [
         "cluster://127.0.0.1:0/other?preset=local&peers={address}&join_timeout=1",
-        "client://{address}/other?operation_timeout=1",
     ],
 )
 async def test_a_call_never_blocks_a_member_of_its_own_cluster(url: str) -> None:

@@ -171,8 +171,13 @@ class ClientBackend(ClusterBackend):
         """Return whether the cluster has gone on without a member, as another one says."""
         if self.routes is not None and address in self.routes.owners:
             others = [one for one in self._members() if one != address]
-            with suppress(CacheError):
-                await self._ask(lines, others[:1], self.monotonic() + ASK_TIMEOUT)
+            deadline = self.monotonic() + ASK_TIMEOUT
+            try:
+                if address in self.aliases.values() or not await self._ask_own_member(lines, deadline):
+                    with suppress(CacheError):
+                        await self._ask(lines, others[:1], deadline)
+            except CacheError:
+                return self.routes is None
         return self.routes is not None and address not in self.routes.owners
 
     # -- routes --------------------------------------------------------------------------------
@@ -203,11 +208,21 @@ class ClientBackend(ClusterBackend):
     async def _find_routes(self, lines: Lines, hint: Address | None, deadline: float) -> None:
         if self.is_closed:
             raise ClosedError("this cache was closed during the call")
+        if await self._ask_own_member(lines, deadline) and hint is None:
+            return
         known = [*([hint] if hint else ()), *self._members()]
         with suppress(NoQuorumError, JoinRefusedError):  # The seeds may name a side that serves.
             if await self._ask(lines, known, deadline):
                 return
         await self._ask(lines, [*await self._seeds(), *known[:1]], deadline)
+
+    async def _ask_own_member(self, lines: Lines, deadline: float) -> bool:
+        """Act like `_ask` for a worker's member. If its side may not serve, no call tries the others."""
+        try:
+            return await self._ask(lines, list(self.aliases), deadline)
+        except NoQuorumError:
+            self.routes = None
+            raise
 
     async def _ask(self, lines: Lines, addresses: list[Address], deadline: float) -> bool:
         """Return whether a member has sent or confirmed the routes. Otherwise raise a refusal, if any."""

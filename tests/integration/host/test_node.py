@@ -32,7 +32,7 @@ async def test_the_host_is_the_only_member(config):
         assert isinstance(node, Node)
         assert (node.id, node.name, node.address) == (member.id, member.name, member.address)
         assert [member] == other.members()
-        assert {node.id} == set(node.partition_table().owners)
+        assert {node.id} == {row.owner for row in node.partition_table().rows}
         assert (1, 1, True) == (stats.members, stats.entries, stats.settled)
         assert 1 == stats.readings["replication.entries"]
         assert [] == node.merge_reports()

@@ -14,6 +14,7 @@ from typing import Final
 
 import pytest
 
+from tests.integration.hosts.members import end_members
 from tests.ports import host_address, without_strangers
 
 pytestmark = pytest.mark.processes
@@ -24,6 +25,10 @@ import asyncio, os, signal, sys, cache
 place = {"directory": sys.argv[1], "advertise": sys.argv[2]}
 shop = cache.SyncCache.open("cluster://siblings/shop?partitions=16", **place)
 """
+EMBED: Final = """
+import asyncio, os, sys, cache
+shop = cache.SyncCache.open("cluster://127.0.0.1:0/shop?partitions=16")
+"""
 
 
 @pytest.fixture
@@ -31,6 +36,7 @@ def folder() -> Iterator[Path]:
     """A folder whose path is short enough for Unix sockets."""
     with tempfile.TemporaryDirectory(prefix="gv") as made:
         yield Path(made)
+        end_members(made)
 
 
 def run(folder: Path, script: str, *, head: str = PATCH + OPEN, code: int = 0) -> list[str]:
@@ -73,31 +79,25 @@ def test_greenlets_share_one_member_and_one_load(head: str, folder: Path) -> Non
     assert ["{'report'} 1 20", "None own loop 21"] == run(folder, script, head=head)
 
 
-def test_sigterm_lets_the_member_write_its_dump(folder: Path) -> None:
+def test_sigterm_lets_a_task_finish(folder: Path) -> None:
     """The signal arrives while the hub runs, where a handler must not wait."""
     script = """
-        shop.set("a", 1)
+        from cache.durable import App, SyncApp
+        app, has_begun = App("local://"), gevent.event.Event()
+
+        @app.task
+        def report() -> None:
+            has_begun.set()
+            gevent.sleep(0.2)
+            print("finished")
+
+        SyncApp(app).submit(report)
+        has_begun.wait()
         gevent.get_hub().loop.run_callback(os.kill, os.getpid(), signal.SIGTERM)
         gevent.event.Event().wait(50)
     """
 
-    run(folder, script, code=-signal.SIGTERM)
-
-    assert ["1"] == run(folder, "print(shop.get('a'))")
-
-
-@pytest.mark.parametrize("name", ["SIGTERM", "SIGHUP"])
-def test_a_cache_that_another_greenlet_has_opened_handles_signals(name: str, folder: Path) -> None:
-    """`threading` calls that greenlet another thread, but it can set a handler."""
-    script = f"""
-        gevent.spawn(exec, {OPEN!r} + "shop.set('a', 1)", globals()).get()
-        os.kill(os.getpid(), signal.{name})
-        gevent.event.Event().wait(50)
-    """
-
-    run(folder, script, head=PATCH, code=-signal.SIGTERM)
-
-    assert ["1"] == run(folder, "print(shop.get('a'))")
+    assert ["finished"] == run(folder, script, code=-signal.SIGTERM)
 
 
 def test_a_forked_child_does_not_run_the_loop_of_its_parent(folder: Path) -> None:
@@ -112,7 +112,7 @@ def test_a_forked_child_does_not_run_the_loop_of_its_parent(folder: Path) -> Non
         print(os.waitpid(child, 0)[1], shop.get("a"))
     """
 
-    assert ["in the parent: True", "0 2"] == run(folder, script)
+    assert ["in the parent: True", "0 2"] == run(folder, script, head=PATCH + EMBED)
 
 
 def test_tasks_run_in_greenlets(folder: Path) -> None:
@@ -157,10 +157,11 @@ def test_the_event_loop_of_one_greenlet_does_not_fail_the_calls_of_others(folder
         other.get()
     """
 
-    assert ["refused on the loop", "1 1 2"] == run(folder, script)
+    assert ["refused on the loop", "1 1 2"] == run(folder, script, head=PATCH + EMBED)
 
 
-def test_a_native_thread_may_call_but_not_start_the_loop(folder: Path) -> None:
+@pytest.mark.parametrize("head", [OPEN, EMBED], ids=["worker", "embedded"])
+def test_a_native_thread_may_call_but_not_start_the_cache(head: str, folder: Path) -> None:
     """The loop would stand still whenever that thread is idle, and later calls would hang."""
     script = """
         def count():
@@ -175,4 +176,4 @@ def test_a_native_thread_may_call_but_not_start_the_loop(folder: Path) -> None:
         print(count(), pool.apply(count))
     """
 
-    assert ["1 2"] == run(folder, script)
+    assert ["1 2"] == run(folder, script, head=PATCH + head)
