@@ -416,8 +416,8 @@ class LoopEngine:
 
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
         """Return a blocking `get`."""
-        read = cache.get if loads else cache._peek
-        return lambda key, default=None: self.run(read, key, default)
+        # The cache replaces its methods when it opens.
+        return lambda key, default=None: self.run(cache.get if loads else cache._peek, key, default)
 
     def load(
         self,

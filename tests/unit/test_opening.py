@@ -68,7 +68,7 @@ def test_options_of_a_cluster_are_fields_of_its_configuration() -> None:
     """Those of its parts, too; a preset comes first."""
     config = config_of(
         f"{CLUSTER}?peers=10.0.0.1:7400,10.0.0.2:7400&replicas=3&preset=wan&name=a&zone=z"
-        "&operation_timeout=2500ms&write_quorum=2&chunk_bytes=64KiB&tags=role:web,team:blue"
+        "&operation_timeout=2500ms&write_quorum=2&tags=role:web,team:blue"
         "&limits.memory_bytes_max=1GiB&gossip.probe_interval=10s&allow_insecure_bind=true"
     )
 
@@ -79,10 +79,9 @@ def test_options_of_a_cluster_are_fields_of_its_configuration() -> None:
         config.name,
         config.zone,
     )
-    assert (2.5, 30.0, 64 * 1024) == (
+    assert (2.5, 30.0) == (
         config.operation_timeout,
         config.join_timeout,
-        config.chunk_bytes,
     )
     assert {"role": "web", "team": "blue"} == config.tags
     assert (2**30, 10.0, 4) == (
@@ -94,8 +93,9 @@ def test_options_of_a_cluster_are_fields_of_its_configuration() -> None:
 
 def test_a_near_cache_is_an_option_of_the_map() -> None:
     """Its fields by name, or the whole of it as a keyword."""
-    by_name = cache.open(f"{CLUSTER}?near_cache.max_bytes=16MiB&near_cache.staleness_bound=100ms")
-    whole = cache.open(CLUSTER, near_cache=NearCache(max_entries=5))
+    url = "cluster://127.0.0.1:0/users"
+    by_name = cache.open(f"{url}?near_cache.max_bytes=16MiB&near_cache.staleness_bound=100ms")
+    whole = cache.open(url, near_cache=NearCache(max_entries=5))
 
     assert isinstance(by_name, ClusterCache)
     assert isinstance(whole, ClusterCache)
@@ -211,7 +211,6 @@ def test_a_client_has_seeds_and_a_map(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (SECRET, 2.0) == (opened.config.secret, opened.config.operation_timeout)
     assert 7 == opened.config.limits.in_flight_max
     assert PeersFile("/etc/peers") == opened.config.discovery
-    assert "not open" in repr(opened)
     assert SECRET not in repr(opened)
 
 

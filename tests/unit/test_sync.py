@@ -38,6 +38,7 @@ from cache.errors import (
     SessionLostError,
     WrongLoopError,
 )
+from cache.features.loads import loader
 from cache.flights import Loaded
 from cache.interface import Cache
 from cache.local import LocalCache
@@ -140,9 +141,9 @@ def waiting(cache: SyncCache[Any], key: str) -> int:
     """Return how many threads wait for, or carry out, the load of a key."""
     engine: Any = cache._engine  # Any: either of them
     if isinstance(cache.cache, ClusterCache):
-        flight = cache.cache.node._services.maps._states["users"].flights.loading.get(key)
-    else:
-        flight = engine._flights.loading.get(key)
+        flights = list(loader._flights().values())
+        return sum(one.waiter_count for one in flights if one.place[1][1][1:] == key.encode())
+    flight = engine._flights.loading.get(key)
     return 0 if flight is None else flight.waiter_count
 
 
@@ -577,6 +578,17 @@ def test_a_lock_is_given_back_whatever_the_body_does(cluster: SyncCache[Any]) ->
         assert not second.lost.is_set()
 
 
+def waits_on(loop: asyncio.AbstractEventLoop) -> set[str]:
+    """Return the names of the coroutines in which the tasks of a loop wait."""
+    names = set()
+    for task in asyncio.all_tasks(loop):
+        coroutine: Any = task.get_coro()
+        while hasattr(coroutine, "cr_await"):
+            names.add(coroutine.__name__)
+            coroutine = coroutine.cr_await
+    return names
+
+
 @pytest.mark.slow
 def test_an_interrupted_wait_for_a_lock_does_not_keep_it(cluster: SyncCache[Any]) -> None:
     """Ctrl-C while another thread holds it: the lock is free when that one is done."""
@@ -590,8 +602,7 @@ def test_an_interrupted_wait_for_a_lock_does_not_keep_it(cluster: SyncCache[Any]
             assert free.wait(PATIENCE)
 
     def interrupt() -> None:
-        node = cast(ClusterCache[Any], cluster.cache).node
-        wait_until(lambda: node.stats().readings["locks.waiting"] == 1)
+        wait_until(lambda: "_wait_for" in waits_on(loop_thread().loop()))
         signal.pthread_kill(main, signal.SIGINT)
 
     with ThreadPoolExecutor(2) as threads:

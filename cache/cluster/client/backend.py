@@ -173,7 +173,9 @@ class ClientBackend(ClusterBackend):
             others = [one for one in self._members() if one != address]
             deadline = self.monotonic() + ASK_TIMEOUT
             try:
-                if address in self.aliases.values() or not await self._ask_own_member(lines, deadline):
+                if address in self.aliases.values() or not await self._ask_own_member(
+                    lines, deadline
+                ):
                     with suppress(CacheError):
                         await self._ask(lines, others[:1], deadline)
             except CacheError:

@@ -6,6 +6,7 @@ import os
 import select
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -41,6 +42,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.threads import thread_library
 
 AGE_MAX: Final = 40.0
 """Seconds after which a connection is replaced. A member ends one that has been unproven for longer."""
@@ -56,6 +58,8 @@ class _Line:
         self.address = address
         self.socket = sock
         self.ends_at = time.monotonic() + AGE_MAX
+        self.thread = threading.get_native_id() if thread_library() == "gevent" else 0
+        """The only thread that may use it, if any. A socket of gevent belongs to one thread's hub."""
         self._parser = frames.FrameParser(frames.GREETING_BYTES_MAX)
         self._sealer: Sealer | None = None
         self._opener: Opener | None = None
@@ -232,7 +236,9 @@ class SocketLines:
         if idle is None:
             idle = self._idle.setdefault(address, [])
         try:
-            while (line := idle.pop()).ends_at < time.monotonic():
+            while (line := idle.pop()).ends_at < time.monotonic() or (
+                line.thread and line.thread != threading.get_native_id()
+            ):
                 pass
         except IndexError:
             return self._connect(address, max(0.01, min(timeout, CONNECT_TIMEOUT)))

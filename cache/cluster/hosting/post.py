@@ -25,7 +25,7 @@ from cache.cluster.discovery.hosts import (
 from cache.cluster.discovery.siblings import Siblings, host_label
 from cache.cluster.hosting.files import LOCK, Card, MemberFiles
 from cache.cluster.hosting.reports import HostMember
-from cache.cluster.hosting.settings import Summary, check_hosts, store_place
+from cache.cluster.hosting.settings import Summary, check_quorums, store_place
 from cache.cluster.ids import format_address, parse_address, reachable
 from cache.cluster.node import Node
 from cache.errors import ClosedError, ConfigError, UnavailableError
@@ -79,9 +79,14 @@ class Post:
             ConfigError: other processes serve this name, or `peers` does not identify this host.
         """
         config = self._config
-        check_hosts(config)
+        check_quorums(config)
         await self._take_lock()
         if isinstance(siblings := config.discovery, Siblings):
+            if config.peers and config.secret is None:
+                raise ConfigError(
+                    "secret: hosts that share a cache (`peers`) need the same one; in a URL secret_env="
+                    " names an environment variable that has it"
+                )
             _refuse_older_workers(siblings)
             _end_one_host(siblings, config)
             config = await _settings_of_siblings(siblings, config)

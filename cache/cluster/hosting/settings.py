@@ -15,7 +15,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.ids import parse_address
 from cache.cluster.wire.messages import PROTOCOL_VERSION
-from cache.errors import ConfigError, require
+from cache.errors import require
 from cache.file_locks import HAS_FILE_LOCKS
 from cache.lookups import is_ip_address
 from cache.store.folder import Place
@@ -54,15 +54,10 @@ def store_place(config: ClusterConfig) -> Place:
     return replace(place, states_lifetime=config.dump_lifetime != LIFETIME_DEFAULT)
 
 
-def check_hosts(config: ClusterConfig) -> None:
-    """Raise `ConfigError` if siblings on several hosts could never serve with these settings."""
+def check_quorums(config: ClusterConfig) -> None:
+    """Raise `ConfigError` if the hosts in the `peers` of siblings could never meet a quorum."""
     if not isinstance(config.discovery, Siblings) or not config.peers:
         return
-    if config.secret is None:
-        raise ConfigError(
-            "secret: hosts that share a cache (`peers`) need the same one; in a URL secret_env= names an"
-            " environment variable that has it"
-        )
     hosts = set(config.peers)
     if len(hosts) == 1 and not is_ip_address(parse_address(config.peers[0])[0]):
         return  # One name may stand for any number of hosts.

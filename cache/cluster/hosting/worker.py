@@ -10,7 +10,7 @@ from cache.backends.maps import Maps, run_setup, statement_of
 from cache.cluster.client.backend import ClientBackend
 from cache.cluster.config import ClusterConfig
 from cache.cluster.hosting.keeper import Keeper
-from cache.cluster.hosting.settings import check_hosts
+from cache.cluster.hosting.settings import check_quorums
 from cache.cluster.ids import Address
 from cache.cluster.maps import DistributedMap
 from cache.cluster.transport.names import is_name
@@ -32,11 +32,11 @@ class Worker:
     It starts the member at the first call, or at `start`. Any thread and any event loop may use it.
 
     Raises:
-        ConfigError: the hosts in `peers` could never serve with these settings.
+        ConfigError: the hosts in `peers` could never meet a quorum.
     """
 
     def __init__(self, config: ClusterConfig) -> None:
-        check_hosts(config)
+        check_quorums(config)
         self.config = config
         self.member = Keeper(config)
         self.backend = ClientBackend(

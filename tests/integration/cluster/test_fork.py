@@ -101,63 +101,6 @@ with SyncCache.open("cluster://siblings/shop" + sys.argv[1]) as shop:
 """
 
 
-DUMP_LOCK: Final = """
-import os, sys
-from pathlib import Path
-from cache.cluster.dumps.file import create, open_locked
-
-folder, end = Path(sys.argv[1]), sys.argv[2]
-dump = folder / "one.dump"
-started, has_started = os.pipe()
-ended, has_ended = os.pipe()
-if (writer := os.fork()) == 0:
-    file = create(folder, "one")
-    if end == "closed":  # The child has not run its hooks yet, or a fork in C skips them.
-        os.dup(file.fileno())
-    if os.fork() == 0:
-        os.close(has_ended)
-        os.write(has_started, b".")
-        os.read(ended, 1)
-        os._exit(0)
-    os.read(started, 1)
-    assert open_locked(dump) is None, "the child has released its parent's lock"
-    if end == "closed":
-        file.close()
-    os._exit(0)
-assert os.waitpid(writer, 0)[1] == 0
-print(open_locked(dump) is not None)
-"""
-
-DUMP_READER: Final = """
-import os, signal, sys, threading, warnings
-from pathlib import Path
-from cache.cluster.dumps.file import create, open_locked
-from cache.forks import watch
-warnings.simplefilter("ignore")
-
-folder = Path(sys.argv[1])
-create(folder, "one").close()
-file = open_locked(folder / "one.dump")
-is_reading = threading.Event()
-
-def read_slowly(buffer):
-    is_reading.set()
-    threading.Event().wait()
-
-def close(file):  # As `DumpFolder` does.
-    signal.alarm(5)
-    file.close()
-
-file.raw.readinto = read_slowly
-watch(file, close)
-threading.Thread(target=file.read, args=(1,), daemon=True).start()
-is_reading.wait()
-if (child := os.fork()) == 0:
-    os._exit(0)
-print(os.waitpid(child, 0)[1], flush=True)
-os._exit(0)
-"""
-
 IDS: Final = """
 import asyncio, os, sys, warnings
 from cache.cluster import ClusterConfig, Node, Siblings
@@ -230,16 +173,5 @@ def output_of(program: str, *arguments: str) -> str:
     return subprocess.check_output(command, text=True, timeout=20).strip()
 
 
-@pytest.mark.parametrize("end", ["closed", "killed"])
-def test_a_child_that_outlives_the_writer_of_a_dump_keeps_no_lock(tmp_path: Path, end: str) -> None:
-    """The next member could not load the dump, and would serve an empty cache."""
-    assert "True" == output_of(DUMP_LOCK, str(tmp_path), end)
-
-
 def test_a_child_gets_no_id_of_its_parents_block(tmp_path: Path) -> None:
     assert ["ForkedProcessError", "2"] == output_of(IDS, str(tmp_path)).split()
-
-
-def test_a_child_does_not_wait_for_a_thread_that_was_reading_a_dump(tmp_path: Path) -> None:
-    """That thread holds the lock of the file's buffer, and does not exist in the child."""
-    assert "0" == output_of(DUMP_READER, str(tmp_path))

@@ -198,6 +198,13 @@ def test_a_wrong_secret_is_the_error_of_the_start(hosts, start):
         start(second.url, environment={"CACHE_SECRET": "another secret"})
 
 
+def test_hosts_need_a_secret_of_their_own(host):
+    url = host.url.replace("secret_env=CACHE_SECRET&", "")
+
+    with opened(url) as shop, pytest.raises(ConfigError, match="need the same one"):
+        shop.get("a")
+
+
 def test_a_process_that_cannot_start_is_left_to_the_operator(host, monkeypatch, tmp_path):
     for name in ("executable", "prefix", "base_prefix"):
         monkeypatch.setattr(sys, name, str(tmp_path / "server"))

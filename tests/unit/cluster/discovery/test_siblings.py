@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-import cache
 from cache.cluster import ClusterConfig, Discovery, Siblings, StaticPeers, siblings_config
 from cache.errors import ConfigError
 
@@ -51,11 +50,6 @@ def test_anything_else_is_no_discovery(bad: object) -> None:
     """The class itself is the likeliest slip."""
     with pytest.raises(ConfigError, match="discovery="):
         ClusterConfig.local(discovery=bad)
-
-
-def test_hosts_that_share_a_cache_need_a_secret_of_their_own() -> None:
-    with pytest.raises(ConfigError, match="need the same one"):
-        cache.open("cluster://siblings/shop?peers=127.0.0.1:7400,127.0.0.2:7400")
 
 
 def test_the_addresses_of_the_peers_are_remembered_for_a_while(place: Path) -> None:
