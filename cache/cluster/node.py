@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict
 from enum import StrEnum, auto
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast, overload
 
 from cache.asyncio_cleanup import anyio_shield, cancel_and_wait
@@ -53,6 +54,7 @@ from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 from cache.serializers import Serializer
 from cache.store.folder import Place
+from cache.upgrades.dumps import find_member_dumps
 
 if TYPE_CHECKING:
     from cache.cluster.admission.approvals import Approvals
@@ -82,6 +84,7 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         config: the node's settings; `ClusterConfig.local()` by default.
         environment: the source of time, randomness and network; the real ones by default.
         place: the store of a host, which its workers read, too. By default the node has its own.
+        dumps: what that host's workers of release 0.1 have left. By default the node looks in its folder.
 
     Raises:
         StorageError: `config` has a `data_dir` and no `name`, and the name cannot be read from there.
@@ -99,9 +102,10 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         *,
         environment: Environment | None = None,
         place: Place | None = None,
+        dumps: list[Path] | None = None,
     ) -> None:
         self.config = config if config is not None else ClusterConfig.local()
-        self._place = place
+        self._place, self._dumps = place, dumps
         self._metrics = Metrics()
         self._finder = Finder(self.config, self._metrics)
         self._processors = Processors()
@@ -234,6 +238,7 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
                 guard=self._guard,
                 finder=self._finder,
                 shelf=shelf,
+                dumps=self._find_dumps() if config.data and environment.has_folders else [],
                 storage=storage,
                 member=self._id,
                 address=self._address,
@@ -251,6 +256,12 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         await self._finder.listening(self._address)
         await services.start()
         self._state = _State.SERVING
+
+    def _find_dumps(self) -> list[Path]:
+        if self._dumps is not None:
+            return self._dumps
+        kept = self.config.dump_dir or self.config.data_dir
+        return find_member_dumps(kept, self.config.cluster_name) if kept else []
 
     def _on_packet(self, source: Address, payload: bytes) -> None:
         if self._built is not None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cache.backends.maps import Maps
@@ -36,6 +37,7 @@ from cache.errors import CacheError
 from cache.features.processors import Processors
 from cache.features.stores.operations import PENDING, Adopt
 from cache.metrics import Metrics
+from cache.upgrades.first_cluster import Upgrade
 
 if TYPE_CHECKING:
     from cache.cluster.admission.gate import AdmissionGate
@@ -53,6 +55,8 @@ class NodeContext:
     guard: LoopGuard
     finder: Finder
     shelf: Shelf
+    dumps: list[Path]
+    """The files that an older release has left for this member."""
     storage: Storage | None
     """The store for consensus logs; None keeps them in memory."""
     member: MemberId
@@ -78,6 +82,9 @@ class Services:
         self.server = Server(config, self.replication, placement, rpc, clock)
         self.backend = MemberBackend(
             config, shelf, placement, self.server, rpc, context.guard, clock, seed("calls")
+        )
+        self.upgrade = Upgrade(
+            context.dumps, self.backend, placement, self.replication.replicas, membership, rpc
         )
         self.maps = Maps(self.backend, config, context.processors)
         self.consensus = consensus = ConsensusService(
@@ -163,6 +170,7 @@ class Services:
         scope.spawn(self._hand_on_strays(), name="strays")
         if VISITOR_TAG not in self.context.config.tags:  # It may have come to examine an outage.
             await has_table.wait()
+            await self.upgrade.run()
         await self.maps.start()
 
     async def _hand_on_strays(self) -> None:

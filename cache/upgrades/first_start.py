@@ -6,62 +6,24 @@ from pathlib import Path
 from typing import Final
 
 from cache.errors import ConfigError
-from cache.features.locks import Claim, LockState, write_lock
-from cache.features.queries.handle import AddIndex
-from cache.features.stores.operations import Pending, write_pending
-from cache.features.topics.reliable import RELIABLE, log_of
 from cache.logs import GuardedLogger
 from cache.store.addresses import SHARD_SHIFT, At, locate, parts
 from cache.store.files import Files
-from cache.store.operation import Operation
-from cache.store.records import PLACE
-from cache.store.rows import Rows
 from cache.store.settings import Statement
 from cache.store.stating import AT, NoteDatabases
 from cache.upgrades.dumps import (
     Stored,
-    StoredEntry,
-    StoredIndexes,
-    StoredLock,
-    StoredTopic,
     StoredWrite,
     find_dumps,
     last_version,
     read_dumps,
     running_workers,
 )
+from cache.upgrades.operations import Import, address_of
 
 logger = GuardedLogger(__name__)
 
 BATCH: Final = 500
-
-
-class Import(Operation[None], frozen=True):
-    """Stores items of one shard. Later versions are above `version`, which a database may have seen."""
-
-    items: list[tuple[At, Stored]]
-    version: int = 0
-
-    def apply(self, rows: Rows, now: float) -> None:
-        rows.follow_version(self.version)
-        for at, item in self.items:
-            match item:
-                case StoredEntry():
-                    if rows.settings.fits(at[0], len(item.value)):
-                        rows.put(at, item.value, now + item.ttl, item.tags, now)
-                case StoredWrite():
-                    state = "queued" if item.is_applied else "intent"
-                    write = Pending(state, item.version, item.value, now + item.ttl, item.tags, now)  # type: ignore[arg-type]
-                    write_pending(rows, at, write)
-                case StoredLock():
-                    rows.follow_version(item.token)
-                    write_lock(rows, at, LockState(Claim(0, 0, now + item.ttl, item.token)))
-                case StoredIndexes():
-                    for name, path in item.paths.items():
-                        AddIndex(at, path, name).apply(rows, now)
-                case StoredTopic():
-                    for place, value in item.messages:
-                        rows.logs.append(log_of(at), value, now, place=PLACE.pack(*place))
 
 
 def take_over(
@@ -102,7 +64,7 @@ def _import(files: Files, paths: list[Path], lifetime: float) -> int:
     for item in read_dumps(
         paths, lifetime, max_idle=lambda name: files.settings.rules(name).max_idle
     ):
-        at, count = _address_of(item), count + 1
+        at, count = address_of(item, locate), count + 1
         if isinstance(item, StoredWrite):
             backed[item.map] = True
         batch = batches.setdefault(at[2] >> SHARD_SHIFT, [])
@@ -113,9 +75,3 @@ def _import(files: Files, paths: list[Path], lifetime: float) -> int:
         files.run(Import(batch[0][0], batch))
     files.run(NoteDatabases(AT, [Statement(1.0, backed=backed)]))  # Any process is newer.
     return count
-
-
-def _address_of(item: Stored) -> At:
-    if isinstance(item, StoredTopic):
-        return locate(RELIABLE, item.name.encode())
-    return locate(item.map, b"" if isinstance(item, StoredIndexes) else item.key)

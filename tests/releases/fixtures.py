@@ -40,6 +40,11 @@ def unpack(name: str, folder: Path) -> dict[str, Any]:
     return facts
 
 
+def dumps_below(folder: Path) -> list[Path]:
+    """Return the dumps that are left."""
+    return sorted(folder.rglob("*.dump"))
+
+
 def network_namespace() -> str:
     """Return the suffix that the release gives to a folder in this network namespace."""
     try:

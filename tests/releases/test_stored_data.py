@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 import cache
 from cache.cluster import BEGINNING, AtLeast, ClusterConfig, ConsistentConfig, Node
+from tests.integration.hosts.members import end_members
 from tests.integration.postgres_server import MISSING, PROGRAMS, postgres_server
 from tests.ports import free_port
 from tests.redis_servers import RedisServer, RedisServers, cluster_url
@@ -27,7 +29,7 @@ from tests.releases.application import (
     host_urls,
     stores,
 )
-from tests.releases.fixtures import set_age, unpack
+from tests.releases.fixtures import dumps_below, set_age, unpack
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -108,15 +110,28 @@ async def test_a_deleted_entry_stays_deleted_at_the_next_start(tmp_path: Path) -
         assert {"float": 1.5} == await shop.get_many(["text", "float"])
 
 
-async def test_a_member_has_the_entries_in_its_data_dir(tmp_path: Path) -> None:
+@pytest.fixture
+def _members_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "tmp"))
+    yield
+    end_members(tmp_path)
+
+
+@pytest.mark.usefixtures("_members_end")
+@pytest.mark.parametrize("is_fixed", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_member_has_the_entries_in_its_data_dir(is_fixed: bool, tmp_path: Path) -> None:
     unpack("member", tmp_path)
-    url = f"cluster://127.0.0.1:0/shop?name=a&data_dir={tmp_path}/data&dump_lifetime={CENTURY}"
+    port = free_port() if is_fixed else 0
+    url = f"cluster://127.0.0.1:{port}/shop?name=a&data_dir={tmp_path}/data&dump_lifetime={CENTURY}"
 
     async with cache.open(url) as shop:
         await check_entries(shop)
 
+    assert [] == dumps_below(tmp_path)
+
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_members_end")
 async def test_several_hosts_have_their_entries(tmp_path: Path) -> None:
     unpack("several_hosts", tmp_path)
     urls = host_urls(tmp_path, [free_port() for _ in range(3)])
@@ -125,6 +140,7 @@ async def test_several_hosts_have_their_entries(tmp_path: Path) -> None:
     try:
         await asyncio.gather(*(host.__aenter__() for host in hosts))
         await check_entries(hosts[1])
+        assert [] == dumps_below(tmp_path)
     finally:
         await asyncio.gather(*(host.close() for host in hosts))
 

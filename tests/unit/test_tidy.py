@@ -37,6 +37,8 @@ USE_THE_CLUSTER: Final = tuple(
         "ports",  # They run the cluster's Redis and HTTP servers on the store.
         "sync",
         "testing",
+        "upgrades.first_cluster",
+        "upgrades.messages",
     )
 )
 """The only modules that may import from `cache.cluster`."""

@@ -20,6 +20,7 @@ from cache.features.stores import operations as stores
 from cache.features.topics import plain, reliable
 from cache.store import eviction
 from cache.store.operation import Operation, R
+from cache.upgrades import operations as upgrades
 
 CallerOperation = (
     (entries.Get | entries.Renew | entries.Touch | entries.Forget | entries.Put | entries.PutIf)
@@ -33,6 +34,7 @@ CallerOperation = (
     | (plain.Publish | plain.Subscribe | plain.Unsubscribe | plain.Receive | plain.CountListeners)
     | (stores.Stage | stores.StageInMemory | stores.Adopt | stores.ReadPending | stores.Finish)
     | (stores.Abort | stores.Postpone | stores.CountPending | stores.Take)
+    | (upgrades.Import | upgrades.QueueLate)
 )
 
 TEXT_MAX: Final = 1000

@@ -45,6 +45,7 @@ from cache.errors import (
 from cache.store.addresses import SLOT_SHIFT
 from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
+from cache.upgrades.operations import Import
 
 RESPONSE_BYTES: Final = 4 << 20
 """Once a response has this many bytes, the caller gets the other results by asking again."""
@@ -205,6 +206,8 @@ class Server:
         )
         if (refusal := self._placement.standing.refusal) is not None:
             raise NoQuorumError(refusal)
+        if self._shelf.is_held != (type(operation) is Import):
+            return None
         config, leads = self._config, []
         for partition in scope:
             if (lead := self._owner.leads.get(partition)) is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 import math
 import os
 import secrets
@@ -34,6 +33,8 @@ from cache.file_owners import make_folders
 from cache.logs import GuardedLogger
 from cache.remote_errors import pack_error
 from cache.store import folder as stores
+from cache.upgrades.dumps import find_dumps
+from cache.upgrades.first_start import refuse_older_workers
 
 logger = GuardedLogger(__name__)
 
@@ -81,17 +82,18 @@ class Post:
         config = self._config
         check_quorums(config)
         await self._take_lock()
+        dumps = None
         if isinstance(siblings := config.discovery, Siblings):
             if config.peers and config.secret is None:
                 raise ConfigError(
                     "secret: hosts that share a cache (`peers`) need the same one; in a URL secret_env="
                     " names an environment variable that has it"
                 )
-            _refuse_older_workers(siblings)
+            dumps = _dumps_of_older_workers(siblings, config)
             _end_one_host(siblings, config)
             config = await _settings_of_siblings(siblings, config)
         config = config.with_changes(host=config.host or host_label())
-        node = HostMember(config, place=self.files.place)
+        node = HostMember(config, place=self.files.place, dumps=dumps)
         local = format_address(local_host_of(config.bind), parse_address(config.bind)[1])
         self.tell(member=node.id, address=reachable(config.bind, config.advertise), local=local)
         return node
@@ -174,9 +176,12 @@ async def _settings_of_siblings(siblings: Siblings, config: ClusterConfig) -> Cl
     return settings_of_host(config, place, folder)
 
 
-def _refuse_older_workers(siblings: Siblings) -> None:
-    upgrades = importlib.import_module("cache.upgrades.first_start")  # It lies above this layer.
-    upgrades.refuse_older_workers(siblings.app, siblings.directory and Path(siblings.directory))
+def _dumps_of_older_workers(siblings: Siblings, config: ClusterConfig) -> list[Path]:
+    """Return what they have left, or raise `ConfigError` while they run."""
+    directory = Path(siblings.directory) if siblings.directory else None
+    kept = config.dump_dir or config.data_dir
+    refuse_older_workers(siblings.app, directory)
+    return find_dumps(siblings.app, directory, Path(kept) if kept else None)
 
 
 def _end_one_host(siblings: Siblings, config: ClusterConfig) -> None:

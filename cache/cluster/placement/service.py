@@ -75,6 +75,7 @@ class Placement:
         self.wish: Wish = "stay"
         self._wished_at = math.inf
         self.is_started = False
+        self.has_dumps = False
         self.needs_round_since = math.inf
         self.need = asyncio.Event()
         """Set when `needs_round_since` has changed."""
@@ -164,6 +165,7 @@ class Placement:
             is_kept=shelf.is_kept,
             has_workers=shelf.has_workers,
             is_draining=self.wish == "drain",
+            has_dumps=self.has_dumps,
         )
 
     def _on_store(self, message: messages.Store, peer: Peer) -> Reply:

@@ -47,6 +47,8 @@ class Seat(Struct, frozen=True, array_like=True):
     """The version from which it has been present without a break."""
     absent_at: float | None = None
     """When a table first went without it, in the cluster's time. None while it is present."""
+    has_dumps: bool = False
+    """Whether it brings the data of an older release; see `cache.upgrades.first_cluster`."""
 
 
 class Healing(Struct, frozen=True, array_like=True):

@@ -13,8 +13,9 @@ FILE: Final = "partitions-1"
 
 SIZE: Final = 64 + 33 * SLOTS
 
-COUNT, EFFECTIVE = range(2)
-"""Indexes of `Cells.numbers`: the number of partitions, and the id of the last table that took effect."""
+COUNT, EFFECTIVE, USED = range(3)
+"""Indexes of `Cells.numbers`: the number of partitions, the id of the last table that took effect, and
+`Shelf.is_used`."""
 
 
 class Cells:

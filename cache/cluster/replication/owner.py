@@ -63,6 +63,7 @@ class Owner:
 
     def note_sweep(self, lead: Lead, name: str) -> None:
         """Log that a map was swept. Once in an epoch is enough, because each split begins a new one."""
+        self._shelf.mark_used()
         sweep = Sweep(name, b"", spans_of(lead.partition, self._shelf.count)[0][0])
         if not lead.history.has_in_epoch(mark_of(sweep), lead.row.epoch):
             self._append(lead, [sweep], None, b"")

@@ -14,7 +14,7 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.placement.table import Table
-from cache.cluster.replication.cells import COUNT, EFFECTIVE, FILE, Cells
+from cache.cluster.replication.cells import COUNT, EFFECTIVE, FILE, USED, Cells
 from cache.errors import OverloadedError
 from cache.features.drivers import sleep
 from cache.logs import GuardedLogger
@@ -74,10 +74,27 @@ class Shelf:
         self.is_present: Callable[[int], bool] = lambda _: True
         self._life = rng.getrandbits(48)
         self._table: Table | None = None
+        self._awaits_dumps = False
+
+    @property
+    def is_used(self) -> bool:
+        """Whether a caller's write has reached this store, or an import of dumps has ended."""
+        return bool(self.cells.numbers[USED])
+
+    @property
+    def is_held(self) -> bool:
+        """Whether callers must wait, because a member may still import dumps."""
+        return self._awaits_dumps and not self.is_used
+
+    def mark_used(self) -> None:
+        """Note that dumps come too late from now on."""
+        self.cells.numbers[USED] = 1
 
     def before_change(self, partition: int) -> None:
         """Note that a partition's rows are about to run ahead of its log."""
         self.cells.readable[partition], self.cells.doubts[partition] = 0.0, 1
+        if not self._awaits_dumps:
+            self.mark_used()
 
     def forked(self) -> None:
         """Do nothing, because a node refuses all calls in a child."""
@@ -135,6 +152,7 @@ class Shelf:
     def keep(self, table: Table) -> None:
         """Store a table. It needs no flush, because a store is dropped at a reboot unless it was sealed."""
         self._table = table
+        self._awaits_dumps = any(seat.has_dumps for seat in table.present.values())
         if (life := self.store.files.life) is not None:
             draft = life.folder / "table-new"
             try:

@@ -66,6 +66,7 @@ from cache.cluster.relay.messages import (
 from cache.cluster.replication.messages import Reconcile, Replicate, Replicated, Written
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection, Traced
 from cache.cluster.wire.messages import Done, Failure
+from cache.upgrades.messages import EndImport, ListDumps, Offer, ReadDump
 
 OneWayMessage = RaftEnvelope | ReplicaGone | LeaderElected | Nudge
 """One-way messages. They get no reply, and are lost if the link is down."""
@@ -82,6 +83,7 @@ Request = (
     | (CallGroup | QueryGroup | Call | CallShard | Inspect | Drain)
     | (LocateGroup | RelayToLeader | GiveUpGroup | CallWorker | TakeCalls | FinishCall | FindDead)
     | (RequestApproval | ReviewJoins | Traced)
+    | (ListDumps | ReadDump | EndImport)
 )
 """Messages that the calling side sends and that get a reply."""
 
@@ -89,7 +91,7 @@ Reply = (
     (Failure | Done | PushPull | Looking | CalledBack | MembersCompared)
     | (Report | Stored | Renewed | Replicated | Written | Values | Ran | Marks | Routes)
     | (GroupView | Enlisted | OfferReply | GroupReply | Called | Inspected | JoinVerdict)
-    | (GroupLocated | TakenCalls | FoundDead)
+    | (GroupLocated | TakenCalls | FoundDead | Offer)
 )
 """Messages that respond to a request."""
 

@@ -3,10 +3,11 @@
 Nothing here changes or removes a file.
 """
 
-from cache.upgrades.dumps.folders import find_dumps, running_workers
+from cache.upgrades.dumps.folders import find_dumps, find_member_dumps, running_workers
 from cache.upgrades.dumps.merging import last_version, read_dumps
 from cache.upgrades.dumps.positions import parse_position
-from cache.upgrades.dumps.stored import (
+from cache.upgrades.dumps.records import header_of
+from cache.upgrades.stored import (
     Stored,
     StoredEntry,
     StoredIndexes,
@@ -23,6 +24,8 @@ __all__ = [
     "StoredTopic",
     "StoredWrite",
     "find_dumps",
+    "find_member_dumps",
+    "header_of",
     "last_version",
     "parse_position",
     "read_dumps",

@@ -3,13 +3,13 @@
     ROOT/APP.v4.NAMESPACE/              `*.dump`, and a locked `*.member` or `*.joining` for each worker
     ROOT/APP.v4.NAMESPACE.dumps-link    a link to the configured folder that received dumps last
     KEPT/APP/                           `*.dump`, if `dump_dir` or `data_dir` was KEPT
+    KEPT/                               `*.dump` of members that are no siblings
 
 Another user could plant files in a shared place such as /tmp, so the owners of all folders are checked.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 import stat
@@ -18,7 +18,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from cache.upgrades.dumps.records import open_dump
+from cache.upgrades.dumps.records import header_of, open_dump
+
+with suppress(ImportError):  # Windows has no `fcntl`, and no siblings.
+    import fcntl
 
 PROTOCOL_VERSION: Final = 4
 DUMP_SUFFIXES: Final = (".dump", ".dump-read")
@@ -45,6 +48,16 @@ def find_dumps(app: str, directory: Path | None, kept: Path | None) -> list[Path
             folders.append(Path(f"{own}.dumps-link").readlink())
         if _is_private(own):
             folders.append(own)
+    return _dumps_in(folders)
+
+
+def find_member_dumps(kept: str, cluster: str) -> list[Path]:
+    """Return the dumps in the `dump_dir` or `data_dir` of a member, without those of other clusters."""
+    headers = {path: header_of(path) for path in _dumps_in([Path(kept)])}
+    return [path for path, header in headers.items() if not header or header.cluster == cluster]
+
+
+def _dumps_in(folders: list[Path]) -> list[Path]:
     found: dict[str, Path] = {}
     for folder in folders:
         paths = [folder / name for name in _names_in(folder) if name.endswith(DUMP_SUFFIXES)]

@@ -1,4 +1,4 @@
-"""Chooses the valid dumps of a host, and merges them one partition at a time.
+"""Chooses the valid dumps of a host or a cluster, and merges them one partition at a time.
 
 A key is in the dumps of its owner and its backups, and perhaps in older ones. Its highest version wins, even
 if that is a tombstone or has expired.
@@ -7,10 +7,10 @@ if that is a tombstone or has expired.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from itertools import chain, repeat
+from itertools import chain, filterfalse, repeat
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
@@ -25,11 +25,12 @@ from cache.upgrades.dumps.records import (
     Evicted,
     Evictions,
     Header,
+    header_of,
     open_dump,
     read_record,
 )
 from cache.upgrades.dumps.rows import HIDDEN, Maps, Row, stored_in
-from cache.upgrades.dumps.stored import Stored
+from cache.upgrades.stored import Stored, StoredEntry, StoredWrite
 
 logger = GuardedLogger(__name__)
 
@@ -40,9 +41,14 @@ DRIFT_MAX: Final = 100 * 365 * 86_400.0
 
 
 def read_dumps(
-    paths: Iterable[Path], lifetime: float, *, max_idle: Callable[[str], float] = lambda _: math.inf
+    paths: Iterable[Path],
+    lifetime: float,
+    *,
+    max_idle: Callable[[str], float] = lambda _: math.inf,
+    written_at: Mapping[Path, float] | None = None,
+    is_whole: bool = True,
 ) -> Iterator[Stored]:
-    """Yield what the dumps of one host hold, each thing once. Only one partition is in memory at a time.
+    """Yield what the dumps hold, each thing once. Only one partition is in memory at a time.
 
     A dump that cannot be used, or only in part, causes one warning.
 
@@ -50,14 +56,18 @@ def read_dumps(
         paths: the result of `find_dumps`.
         lifetime: the age in seconds above which a dump is not read.
         max_idle: returns the `max_idle` of a map in seconds. The age of a dump counts as idle time.
+        written_at: each dump's instant on the monotonic clock, if its header has the clocks of another host.
+        is_whole: whether no host is missing. Otherwise only the entries of owned partitions are certain.
     """
     with ExitStack() as files:
-        opened = (_open(path, lifetime, files) for path in paths)
+        opened = (_open(path, lifetime, written_at or {}, files) for path in paths)
         dumps = _consistent([dump for dump in opened if dump is not None])
         for dump in dumps:
             _index(dump)
+        owned = {partition for dump in dumps for partition in dump.header.owned}
         for partition in sorted({partition for dump in dumps for partition in dump.offsets}):
-            yield from stored_in(_merged(dumps, partition, max_idle), SystemClock.monotonic())
+            items = stored_in(_merged(dumps, partition, max_idle), SystemClock.monotonic())
+            yield from items if is_whole or partition in owned else filterfalse(_is_value, items)
 
 
 def last_version(paths: Iterable[Path]) -> int:
@@ -65,12 +75,8 @@ def last_version(paths: Iterable[Path]) -> int:
 
     Later ones must exceed it, also if the clock was set back, or the dumps are too old to be read.
     """
-    versions = [0]
-    for file in filter(None, map(open_dump, paths)):
-        with file:
-            if isinstance(header := read_record(file), Header) and _is_plausible(header.version):
-                versions.append(header.version)
-    return max(versions)
+    versions = (header.version for header in map(header_of, paths) if header is not None)
+    return max(filter(_is_plausible, versions), default=0)
 
 
 @dataclass(slots=True)
@@ -84,7 +90,14 @@ class _Dump:
     """The records of each partition."""
 
 
-def _open(path: Path, lifetime: float, files: ExitStack) -> _Dump | None:
+def _is_value(item: Stored) -> bool:
+    """Return whether an item would put a value into a map."""
+    return isinstance(item, StoredEntry) or (isinstance(item, StoredWrite) and not item.is_applied)
+
+
+def _open(
+    path: Path, lifetime: float, written_at: Mapping[Path, float], files: ExitStack
+) -> _Dump | None:
     if (file := open_dump(path)) is None:
         logger.warning(
             "dumps.ignored path=%s: not loaded, because it is no dump of this user", path
@@ -94,7 +107,8 @@ def _open(path: Path, lifetime: float, files: ExitStack) -> _Dump | None:
     if not isinstance(header := read_record(file), Header):
         _warn_torn(path, 0)
         return None
-    if (age := header.age()) > lifetime:
+    age = SystemClock.monotonic() - written_at[path] if path in written_at else header.age()
+    if age > lifetime:
         logger.warning(
             "dumps.too_old path=%s age=%.0f dump_lifetime=%.0f: not loaded, so its entries are lost."
             " If the age is wrong, check the host's clock",

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from cache.upgrades.dumps.stored import Segment
+from cache.upgrades.stored import Segment
 
 SEGMENTS_MAX: Final = 256
 

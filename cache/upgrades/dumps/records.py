@@ -4,7 +4,7 @@
     records                length of the content (4 bytes, big-endian), its xxh3_64 (8 bytes), the content
 
 Contents are MessagePack arrays: a `Header`, `Block` and `Evicted` records of each partition, and an `End`.
-A file may end anywhere if its writer was killed. The structs omit trailing fields that one host can ignore.
+A file may end anywhere if its writer was killed. The structs omit trailing fields that an import can ignore.
 """
 
 from __future__ import annotations
@@ -48,8 +48,10 @@ class Header(_Array, frozen=True, tag=1):
     wall: float
     remembered: float
     """Seconds before the dump for which it has all tombstones."""
-    owned: object = None
-    others: object = None
+    owned: list[int] = []
+    """The partitions of which no other host can have later rows."""
+    others: list[str] = []
+    """The dumps, without their suffix, that the other members may have written at the same stop."""
     awaited: object = None
     footprint: object = None
     version: _Natural = 0
@@ -144,6 +146,14 @@ def open_dump(path: Path) -> BinaryIO | None:
             return file
     file.close()
     return None
+
+
+def header_of(path: Path) -> Header | None:
+    """Return the header of a dump, or None if it has none."""
+    if (file := open_dump(path)) is None:
+        return None
+    with file:
+        return header if isinstance(header := read_record(file), Header) else None
 
 
 def read_record(file: BinaryIO) -> Record | None:

@@ -12,7 +12,7 @@ import msgspec
 from cache.codec import decode_key, decode_value, tags_of, untagged
 from cache.errors import CodecError
 from cache.logs import GuardedLogger
-from cache.upgrades.dumps.stored import (
+from cache.upgrades.stored import (
     Place,
     Segment,
     Stored,

@@ -10,6 +10,7 @@ from typing import get_args
 import msgspec
 
 import cache.cluster
+import cache.upgrades.messages
 from cache.cluster.raft.messages import Message
 from cache.cluster.replication.messages import Item
 from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
@@ -17,10 +18,12 @@ from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
 
 def tagged_classes() -> set[type[msgspec.Struct]]:
     """Return the tagged classes of every `messages.py`, whether or not the registry imports it."""
+    paths = Path(cache.cluster.__file__).parent.glob("*/messages.py")
+    modules = [import_module(f"cache.cluster.{path.parent.name}.messages") for path in paths]
     return {
         value
-        for path in Path(cache.cluster.__file__).parent.glob("*/messages.py")
-        for value in vars(import_module(f"cache.cluster.{path.parent.name}.messages")).values()
+        for module in (*modules, cache.upgrades.messages)
+        for value in vars(module).values()
         if isinstance(value, type)
         and issubclass(value, msgspec.Struct)
         and value.__struct_config__.tag is not None

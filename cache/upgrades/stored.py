@@ -15,7 +15,11 @@ Place = tuple[int, int, int]
 """A segment, and the number of a message in it. Numbers begin at 1."""
 
 
-class StoredEntry(msgspec.Struct, frozen=True, gc=False):
+class _Stored(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    pass
+
+
+class StoredEntry(_Stored, frozen=True, gc=False):
     """A live entry of a map."""
 
     map: str
@@ -26,7 +30,7 @@ class StoredEntry(msgspec.Struct, frozen=True, gc=False):
     version: int
 
 
-class StoredWrite(msgspec.Struct, frozen=True, gc=False):
+class StoredWrite(_Stored, frozen=True, gc=False):
     """A write that the database of a map may lack."""
 
     map: str
@@ -45,7 +49,7 @@ class StoredWrite(msgspec.Struct, frozen=True, gc=False):
     tags: tuple[str, ...] = ()
 
 
-class StoredLock(msgspec.Struct, frozen=True, gc=False):
+class StoredLock(_Stored, frozen=True, gc=False):
     """A lock whose lease has not ended."""
 
     map: str
@@ -55,7 +59,7 @@ class StoredLock(msgspec.Struct, frozen=True, gc=False):
     ttl: float
 
 
-class StoredIndexes(msgspec.Struct, frozen=True):
+class StoredIndexes(_Stored, frozen=True):
     """The index definitions of a map."""
 
     map: str
@@ -63,7 +67,7 @@ class StoredIndexes(msgspec.Struct, frozen=True):
     """The path of each index, by its name."""
 
 
-class StoredTopic(msgspec.Struct, frozen=True):
+class StoredTopic(_Stored, frozen=True):
     """The retained messages of a reliable topic."""
 
     name: str
