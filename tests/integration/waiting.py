@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from cache.testing import TestCluster
-from tests.simulations.campaign.run import compare_copies
 
 
 async def eventually(
@@ -26,6 +25,8 @@ async def equal_copies(cluster: TestCluster, *, within: float) -> None:
     """Wait until all copies of each partition are equal, by the cluster's clock."""
 
     async def are_equal() -> bool:
-        return not await compare_copies(cluster)
+        digests = [await member.inspect("digests") for member in cluster.members]
+        found = {(partition, *digest) for one in digests for partition, digest in one.items()}
+        return len(found) == len({partition for partition, *_ in found})
 
     await cluster.eventually(are_equal, within=within, what="equal copies")

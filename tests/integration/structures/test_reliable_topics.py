@@ -18,7 +18,7 @@ from cache.errors import CacheError, ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 from tests.integration.listening import Listener, listen
-from tests.simulations.campaign.history import Span
+from tests.simulations.campaign.groups.history import Span
 
 TOPIC = "orders"
 SEGMENT_DIGITS = 24

@@ -2,7 +2,8 @@
 
 import sys
 
-from tests.simulations.campaign.run import main
+from tests.simulations.campaign.run import main, prepare_process
 
 if __name__ == "__main__":
+    prepare_process()
     sys.exit(main())

@@ -17,3 +17,5 @@ class Result:
     faults: dict[str, int] = field(default_factory=dict)
     skipped: dict[str, int] = field(default_factory=dict)
     trace: str = ""
+    story: list[tuple[float, str]] = field(default_factory=list)
+    """The faults, tables, warnings and calls, each with its instant."""

@@ -23,7 +23,7 @@ from cache.testing.members import MemberHandle
 from cache.testing.models import CasMap, Counter, Log, Model, Register
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.groups.locks import LockCallers
-from tests.simulations.campaign.history import History
+from tests.simulations.campaign.groups.history import History
 
 CLIENTS: Final = 4
 OPERATION_TIMEOUT: Final = 2.0
@@ -70,7 +70,7 @@ class Call:
 
 
 class GroupClients:
-    """The clients of one run; see `Clients` for the methods."""
+    """The clients of one run."""
 
     def __init__(self, cluster: TestCluster, history: History, seed: int, pace: float) -> None:
         self.cluster = cluster
@@ -97,14 +97,6 @@ class GroupClients:
     def stop(self) -> None:
         """Stop each client after its current operation."""
         self._stopped = True
-
-    def keys(self) -> list[str]:
-        """See `Clients`: nothing is in partitions."""
-        return []
-
-    def partition_of(self, key: str, partition_count: int) -> int:
-        """See `Clients`: nothing is in partitions."""
-        raise NotImplementedError("groups have no partitions")
 
     # -- work --------------------------------------------------------------------------------
 

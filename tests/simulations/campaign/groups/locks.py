@@ -22,7 +22,7 @@ from cache.testing.cluster import TestCluster
 from cache.testing.history import Outcome
 from cache.testing.members import MemberHandle
 from cache.testing.sim.world import ProcessKilledError
-from tests.simulations.campaign.history import History
+from tests.simulations.campaign.groups.history import History
 
 LOCKS: Final = ("lock", "election")
 SEMAPHORE: Final = "semaphore"

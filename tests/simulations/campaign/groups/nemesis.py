@@ -14,14 +14,17 @@ from cache.errors import CacheError, StorageMismatchError
 from cache.testing.sim.world import ProcessKilledError
 from tests.simulations.campaign.groups.logs import Replica, can_go_on, replica_of, replicas_of
 from tests.simulations.campaign.groups.schedule import LEADER
-from tests.simulations.campaign.nemesis import Nemesis
+from tests.simulations.campaign.groups.weather import Weather
 from tests.simulations.campaign.schedule import Fault
 
 
 @dataclass(slots=True)
-class GroupNemesis(Nemesis):
-    """Runs the faults of one schedule; see `Nemesis` for what links and clocks do."""
+class GroupNemesis(Weather):
+    """Runs the faults of one schedule; see `Weather` for what links and clocks do."""
 
+    done: dict[str, int] = field(default_factory=dict)
+    skipped: dict[str, int] = field(default_factory=dict)
+    """The faults that happened, and those that were not possible, by kind."""
     downs: dict[int, Replica | None] = field(default_factory=dict)
     """Members that are down and will be back, with the log that is on their disks."""
     dead: dict[int, None] = field(default_factory=dict)
@@ -40,14 +43,19 @@ class GroupNemesis(Nemesis):
         """Whether a majority of the logs may be destroyed."""
         return bool(self.schedule.config.get("may_lose", 0))
 
+    async def run(self) -> None:
+        """Let every fault happen at its time; return when all are over and undone."""
+        began_at = self.cluster.now()
+        async with asyncio.TaskGroup() as group:
+            for fault in self.schedule.faults:
+                group.create_task(self._run_fault(fault, began_at), name=str(fault))
+
     async def _run_fault(self, fault: Fault, began_at: float) -> None:
         await self.cluster.sleep(max(0.0, began_at + fault.at - self.cluster.now()))
         if LEADER in fault.members:
             fault = replace(fault, members=await self._with_leader(fault.members))
-        self._note(f"{fault} begins")
         action: Callable[[Fault], Awaitable[bool]] = getattr(self, f"_{fault.kind}")
         happened = LEADER not in fault.members and await action(fault)
-        self._note(f"{fault} is {'over' if happened else 'not possible'}")
         counts = self.done if happened else self.skipped
         counts[fault.kind] = counts.get(fault.kind, 0) + 1
 
@@ -58,12 +66,6 @@ class GroupNemesis(Nemesis):
         chosen = [*members, *(member.index for member in self.cluster.members)]
         others = [index for index in dict.fromkeys(chosen) if index not in (LEADER, leader)]
         return (*first, *others, LEADER)[: len(members)]
-
-    def _begin_division(self) -> None:
-        """Do nothing, because a group's guarantees also hold during a split."""
-
-    async def _end_division(self) -> None:
-        """Do nothing, because this nemesis records no splits."""
 
     # -- members come and go -----------------------------------------------------------------
 
@@ -160,8 +162,7 @@ class GroupNemesis(Nemesis):
         """Start a member that is down; one that cannot start now is started at the end."""
         try:
             await self.cluster.restart(index, keep_disk=keep_disk if self.has_disks else None)
-        except (CacheError, TimeoutError) as error:
-            self._note(f"member {index} does not start: {error}")
+        except (CacheError, TimeoutError):
             return True
         self.downs.pop(index, None)
         return True

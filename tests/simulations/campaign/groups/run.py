@@ -19,7 +19,7 @@ from tests.simulations.campaign.groups.load import OPERATION_TIMEOUT, GroupClien
 from tests.simulations.campaign.groups.logs import Replica, can_go_on, is_lost, replicas_of
 from tests.simulations.campaign.groups.nemesis import GroupNemesis
 from tests.simulations.campaign.groups.watch import Watch
-from tests.simulations.campaign.history import History
+from tests.simulations.campaign.groups.history import History
 from tests.simulations.campaign.result import Result
 from tests.simulations.campaign.schedule import Schedule
 
@@ -64,7 +64,8 @@ async def run_groups(cluster: TestCluster, result: Result) -> None:
     """Run one schedule, and add its violations to the result."""
     schedule, history = result.schedule, History()
     clients = GroupClients(cluster, history, schedule.seed, PACE)
-    nemesis = GroupNemesis(cluster, schedule, history, clients)
+    nemesis = GroupNemesis(cluster, schedule, history)
+    clients.aim(nemesis.targets)
     watch = Watch(cluster)
     await cluster.wait_for_consensus()
     await _under_faults(cluster, clients, nemesis, watch)
