@@ -175,6 +175,8 @@ class Placement:
         standing, had_table = self.standing, self.standing.effective is not None
         if (wait := standing.store(message, self.clock.monotonic())) is None:
             raise NotOwnerError("another round has overtaken this one")
+        for address in message.table.addresses.values():
+            self.refused_at.pop(address, None)  # It may be from before that member's start.
         if standing.effective is not None:
             self.follow_time(message.now)
         else:
