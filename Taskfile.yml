@@ -51,7 +51,7 @@ tasks:
       - task: check
       - "{{.PYTHON}} -m tests.simulations.campaign --seeds 8 --first 1000"
       - task: small-worlds
-        vars: {SHARE: 6000, JOBS: 1}
+        vars: {SHARE: 300, JOBS: 1}
 
   test-all:
     desc: The full suite - checks, documentation, unit tests, campaigns, clusters (over half an hour); ONLY=slow leaves out the tests of the quick suite
@@ -144,17 +144,6 @@ tasks:
     desc: Random clusters under faults in virtual time (SEEDS=300); a failing seed is shrunk to a file that replays it
     cmds:
       - "{{.PYTHON}} -m tests.simulations.campaign --seeds {{.SEEDS}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load ledgers --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load features --seeds {{div (int .SEEDS) 3}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load outside --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load siblings --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load near --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load crowds --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load severed --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load impatient --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load tight --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load rows --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load pipelines --seeds {{div (int .SEEDS) 30}} --jobs {{.JOBS}}"
       - "{{.PYTHON}} -m tests.simulations.campaign --load consistent --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
 
   sim-raft:
@@ -162,24 +151,16 @@ tasks:
     cmds: ["{{.PYTHON}} -m tests.simulations.campaign --load raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
 
   small-worlds:
-    desc: Every small schedule of two operations and a fault, about four processor hours (SHARE=400 - every 400th only); arguments after --
+    desc: Up to three faults at every step of two or three members, about 20 processor minutes (SHARE=40 - every 40th only); arguments after --
     cmds: ['{{.PYTHON}} -m tests.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   walk:
     desc: Count the files and functions that a get, a set and a Raft commit pass; arguments after --
     cmds: ["{{.PYTHON}} -m tests.walk {{.CLI_ARGS}}"]
 
-  reloads:
-    desc: Random reloads of real workers that are members of a cluster (ten minutes); arguments after --
-    cmds: ["{{.PYTHON}} -m tests.simulations.reloads {{.CLI_ARGS}}"]
-
   mutants:
     desc: Remove one safeguard at a time and check that a test fails (SHARE=6 - every sixth only)
     cmds: ['{{.PYTHON}} -m tests.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
-
-  chaos:
-    desc: Kills, pauses, joins, leaves and, for root on Linux, network cuts of real processes under load (CHAOS_SECONDS=600)
-    cmds: ['{{.PYTHON}} -m tests.simulations.chaos --seconds {{.CHAOS_SECONDS | default "600"}} {{.CLI_ARGS}}']
 
   fuzz:
     desc: Hostile bytes for every decoder and state machine (INPUTS=1000000)

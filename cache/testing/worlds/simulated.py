@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import asdict, fields
-from functools import partial
 from typing import Any, TypeVar
 
 from cache.cluster.client.client import ClusterClient

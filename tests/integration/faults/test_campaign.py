@@ -1,85 +1,48 @@
-"""Fault schedules that once failed, a few random ones, and the same trace for the same seed."""
+"""The campaign of maps, cut short, and the schedules that each need one mechanism. `./task sim` runs more."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from collections import Counter
-from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
 import pytest
 
-from tests.simulations.campaign.features import NAMES
-from tests.simulations.campaign.run import run_schedule
-from tests.simulations.campaign.schedule import draw, parse
+from tests.simulations.campaign.run import run_schedule, run_seed
+from tests.simulations.campaign.schedule import MAPS, parse
 
-USED: Final = {
-    "locks": ["locks ok", "locks fail"],
-    "topics": ["published ok", "messages read"],
-    "events": ["events ok", "events created", "events updated", "events removed"],
-    "behind": ["behind set ok", "behind get ok", "writes brought to the store"],
-}
-"""Names of the counters that each feature's load increments."""
+pytestmark = pytest.mark.sim
 
-SCHEDULES: Final = sorted((Path(__file__).parent / "schedules").glob("*.faults"))
+SCHEDULES = Path(__file__).with_name("schedules")
 
 
-@pytest.mark.slow
-@pytest.mark.sim
-@pytest.mark.parametrize("path", SCHEDULES, ids=lambda path: path.stem)
-def test_a_schedule_that_once_failed_holds(path: Path) -> None:
-    """Each file says what went wrong; `python -m tests.simulations.campaign --replay FILE` runs it alone."""
-    result = run_schedule(parse(path.read_text()))
+@pytest.mark.parametrize("name", sorted(path.stem for path in SCHEDULES.glob("*.faults")))
+def test_schedule(name: str) -> None:
+    result = run_schedule(parse((SCHEDULES / f"{name}.faults").read_text()))
 
     assert [] == result.violations
-    assert any(count for name, count in result.counts.items() if name.endswith("ok"))
-    assert sum(result.faults.values()) > 0
+    assert result.faults
 
 
-@pytest.mark.slow
-@pytest.mark.sim
-@pytest.mark.parametrize("load", ["entries", *NAMES])
-def test_the_same_seed_gives_the_same_trace_in_any_process(load: str) -> None:
-    """Invariant 9: nothing depends on `PYTHONHASHSEED`, which differs between these processes."""
-    traces = [_traces_with_hash_seed(seed, load) for seed in ("1", "2")]
+def test_random_faults_break_no_invariant() -> None:
+    results = [run_seed(MAPS, seed) for seed in range(16)]
 
-    assert traces[0] == traces[1]
-    assert 3 == len(traces[0].splitlines())
+    assert {} == {one.schedule.seed: one.violations for one in results if one.violations}
+    counts = sum((Counter(one.counts) for one in results), Counter[str]())
+    assert counts["calls ok"] > 1000
+    assert min(counts[name] for name in ("calls unknown", "direct reads", "splits healed")) > 0
 
 
-def _traces_with_hash_seed(seed: str, load: str) -> str:
-    command = "import logging; logging.disable(50)\n"
-    command += "from dataclasses import replace\n"
-    command += "from tests.simulations.campaign.run import run_schedule\n"
-    command += "from tests.simulations.campaign.schedule import draw\n"
-    command += f"drawn = [replace(draw(seed), load={load!r}) for seed in range(40, 43)]\n"
-    command += "for schedule in drawn: print(schedule.seed, run_schedule(schedule).trace)"
-    return subprocess.run(
-        [sys.executable, "-c", command],
-        env={"PYTHONHASHSEED": seed, "PYTHONPATH": str(Path(__file__).parents[3])},
-        capture_output=True,
-        check=True,
-        text=True,
-    ).stdout
+def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
+    def traces(hash_seed: str) -> list[str]:
+        command = [sys.executable, "-m", "tests.simulations.campaign", "--trace", "--seeds", "5"]
+        output = subprocess.check_output(
+            [*command, "--out", str(tmp_path)],
+            env=os.environ | {"PYTHONHASHSEED": hash_seed},
+            text=True,
+        )
+        return output.splitlines()[:5]
 
-
-@pytest.mark.slow
-@pytest.mark.sim
-@pytest.mark.parametrize("name", NAMES)
-def test_the_load_of_a_feature_uses_it_while_faults_happen(name: str) -> None:
-    """A check that looks at nothing finds nothing."""
-    results = [run_schedule(replace(draw(seed), load=name)) for seed in range(3)]
-
-    assert [] == [violation for result in results for violation in result.violations]
-    counts = sum((Counter(result.counts) for result in results), Counter[str]())
-    assert min(counts[used] for used in USED[name]) > 20
-    assert sum(sum(result.faults.values()) for result in results) > 3
-
-
-@pytest.mark.slow
-@pytest.mark.sim
-def test_another_seed_gives_another_trace() -> None:
-    """The hash does depend on what happens."""
-    assert run_schedule(draw(1)).trace != run_schedule(draw(2)).trace
+    assert traces("1") == traces("2")

@@ -73,7 +73,9 @@ def run_seed(load: str, seed: int) -> Result:
 def _describe(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    return f"{type(error).__name__}: {error}" + (f" from {error.__cause__!r}" if error.__cause__ else "")
+    return f"{type(error).__name__}: {error}" + (
+        f" from {error.__cause__!r}" if error.__cause__ else ""
+    )
 
 
 def shrink(schedule: Schedule) -> Schedule:
@@ -103,7 +105,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--load", choices=sorted(LOADS), default=MAPS, help="what callers use")
     parser.add_argument("--replay", type=Path, help="run this schedule instead")
-    parser.add_argument("--story", action="store_true", help="print the faults, tables and calls of a replay")
+    parser.add_argument(
+        "--story", action="store_true", help="print the faults, tables and calls of a replay"
+    )
     options = parser.parse_args(arguments)
     if options.replay is None:
         seeds = range(options.first, options.first + options.seeds)
@@ -117,7 +121,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def parser_of(description: str | None) -> argparse.ArgumentParser:
     """Return a parser with the options of `run_all`."""
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawTextHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawTextHelpFormatter
+    )
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--stop", action="store_true", help="end at the first failure, unshrunk")
     parser.add_argument("--trace", action="store_true", help="print the hash of each trace")

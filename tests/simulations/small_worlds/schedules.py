@@ -80,7 +80,9 @@ def two() -> Iterator[Schedule]:
 def three() -> Iterator[Schedule]:
     """One member is out, a second misses the next table, and the third goes on and stops."""
     kinds = product(("down", "pause"), ("split", "pause", "down"), ("down", "crash"))
-    for (a, b, c), (first, second, third), position in product(permutations(range(3)), kinds, IN_A_TAKEOVER[:4]):
+    for (a, b, c), (first, second, third), position in product(
+        permutations(range(3)), kinds, IN_A_TAKEOVER[:4]
+    ):
         yield _world(
             *(3, SHARED),
             Fault(START, first, (a,), LONG),
@@ -92,10 +94,14 @@ def three() -> Iterator[Schedule]:
 def stops() -> Iterator[Schedule]:
     """All members stop, with or without their stores. They start in each order, the last one early or late."""
     for size, gap, delay in product((2, 3), (0.0, 2.0), (SHORT, ABSENT)):
-        for starts, kinds in product(permutations(range(size)), product(("down", "crash"), repeat=size)):
+        for starts, kinds in product(
+            permutations(range(size)), product(("down", "crash"), repeat=size)
+        ):
             ends = {member: 2 * size + 0.3 * rank for rank, member in enumerate(starts)}
             ends[starts[-1]] += delay
-            faults = (Fault(START + gap * n, kinds[n], (n,), ends[n] - gap * n) for n in range(size))
+            faults = (
+                Fault(START + gap * n, kinds[n], (n,), ends[n] - gap * n) for n in range(size)
+            )
             yield _world(size, SHARED, *faults)
 
 
@@ -114,7 +120,9 @@ def splits() -> Iterator[Schedule]:
 
 def pods() -> Iterator[Schedule]:
     """Three members without volumes end in each order, with or without successors."""
-    for order, kind, gap in product(permutations(range(3)), ("drain", "kill"), (0.0, 0.02, 1.0, 10.0)):
+    for order, kind, gap in product(
+        permutations(range(3)), ("drain", "kill"), (0.0, 0.02, 1.0, 10.0)
+    ):
         ends = [Fault(START + gap * number, kind, (member,)) for number, member in enumerate(order)]
         yield _world(3, PRIVATE, *ends[:2])
         yield _world(3, PRIVATE, *ends)

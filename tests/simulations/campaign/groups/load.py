@@ -22,8 +22,8 @@ from cache.testing.linearizability import Verdict, check
 from cache.testing.members import MemberHandle
 from cache.testing.models import CasMap, Counter, Log, Model, Register
 from cache.testing.sim.world import ProcessKilledError
-from tests.simulations.campaign.groups.locks import LockCallers
 from tests.simulations.campaign.groups.history import History
+from tests.simulations.campaign.groups.locks import LockCallers
 
 CLIENTS: Final = 4
 OPERATION_TIMEOUT: Final = 2.0

@@ -15,11 +15,11 @@ from cache.cluster.config.raft import RaftConfig
 from cache.cluster.node import Node
 from cache.errors import CacheError, NoQuorumError
 from cache.testing.cluster import TestCluster
+from tests.simulations.campaign.groups.history import History
 from tests.simulations.campaign.groups.load import OPERATION_TIMEOUT, GroupClients
 from tests.simulations.campaign.groups.logs import Replica, can_go_on, is_lost, replicas_of
 from tests.simulations.campaign.groups.nemesis import GroupNemesis
 from tests.simulations.campaign.groups.watch import Watch
-from tests.simulations.campaign.groups.history import History
 from tests.simulations.campaign.result import Result
 from tests.simulations.campaign.schedule import Schedule
 

@@ -75,7 +75,9 @@ class Callers:
 
     # -- callers -------------------------------------------------------------------------------
 
-    def call_through(self, name: str, find: Callable[[], tuple[SimProcess | None, Access | None]]) -> None:
+    def call_through(
+        self, name: str, find: Callable[[], tuple[SimProcess | None, Access | None]]
+    ) -> None:
         """Start a caller, which uses whatever `find` returns."""
         self._tasks[self._stage.tasks.create_task(self._work(name, find))] = None
 
@@ -85,7 +87,9 @@ class Callers:
         self._watch.stirred.set()
         await asyncio.wait(self._tasks)
 
-    async def _work(self, name: str, find: Callable[[], tuple[SimProcess | None, Access | None]]) -> None:
+    async def _work(
+        self, name: str, find: Callable[[], tuple[SimProcess | None, Access | None]]
+    ) -> None:
         rng, watch = Random(f"{self._stage.world.seed}/{name}"), self._watch
         while not self._is_stopped:
             process, access = find()
@@ -144,21 +148,29 @@ class Callers:
 
     # -- work ----------------------------------------------------------------------------------
 
-    async def _entries(self, who: str, access: Access, key: str, rng: Random, work: str = "entries") -> None:
+    async def _entries(
+        self, who: str, access: Access, key: str, rng: Random, work: str = "entries"
+    ) -> None:
         entries, value, choice = access.map(work), next(self._numbers), rng.random()
         if choice < 0.4:
-            await self._end(self._begin(who, work, key, "set", value), entries.set(key, value, tags=[key]))
+            await self._end(
+                self._begin(who, work, key, "set", value), entries.set(key, value, tags=[key])
+            )
         elif choice < 0.55:
             await self._end(self._begin(who, work, key, "delete"), entries.delete(key))
         elif choice < 0.65 and work == "entries":
-            await self._end(self._begin(who, work, key, "put_if_absent", value), entries.add(key, value))
+            await self._end(
+                self._begin(who, work, key, "put_if_absent", value), entries.add(key, value)
+            )
         else:
             await self.read(who, access, work, key)
 
     async def _sweeps(self, who: str, access: Access, key: str, rng: Random) -> None:
         entries, choice = access.map("sweeps"), rng.random()
         if choice < 0.1:
-            first, *others = (self._begin(who, "sweeps", one, "sweep") for one in self.keys["sweeps"])
+            first, *others = (
+                self._begin(who, "sweeps", one, "sweep") for one in self.keys["sweeps"]
+            )
             await self._end(first, entries.clear(), *others)
         elif choice < 0.25:
             await self._end(self._begin(who, "sweeps", key, "sweep"), entries.invalidate_tags(key))
@@ -177,9 +189,13 @@ class Callers:
         if choice < 0.35:
             self._sources[key] = next(self._numbers)
             call = self._begin(who, "loads", key, "invalidate", self._sources[key])
-            await self._end(call, entries.delete(key) if choice < 0.2 else entries.invalidate_tags(key))
+            await self._end(
+                call, entries.delete(key) if choice < 0.2 else entries.invalidate_tags(key)
+            )
         else:
-            await self._end(self._begin(who, "loads", key, "get"), entries.get_or_set(key, load, tags=[key]))
+            await self._end(
+                self._begin(who, "loads", key, "get"), entries.get_or_set(key, load, tags=[key])
+            )
 
     async def _counters(self, who: str, access: Access, key: str, rng: Random) -> None:
         await self._end(self._begin(who, "counters", key, "incr"), access.map("counters").incr(key))

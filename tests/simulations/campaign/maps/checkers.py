@@ -76,7 +76,9 @@ class Excuses:
         if self.kinds & STOPS or any(side.is_blank for side in sides):
             return True  # A log may not reach back to the split.
         # One write reaches both sides if it is repeated, and a sweep counts against all keys of its map.
-        attempts = sum(1 + (one.ended_at - one.started_at > 0.01) for one in writes if self.is_in_split(one))
+        attempts = sum(
+            1 + (one.ended_at - one.started_at > 0.01) for one in writes if self.is_in_split(one)
+        )
         return attempts > 1 or (attempts > 0 and write.map == "sweeps")
 
 
@@ -85,7 +87,12 @@ def check_calls(calls: list[Call], excuses: Excuses) -> list[str]:
     keys: dict[tuple[str, str], list[Call]] = {}
     for call in calls:
         keys.setdefault((call.map, call.key), []).append(call)
-    return [text for (work, _), some in keys.items() for one in CHECKS[work] for text in one(some, excuses)]
+    return [
+        text
+        for (work, _), some in keys.items()
+        for one in CHECKS[work]
+        for text in one(some, excuses)
+    ]
 
 
 def _done(calls: list[Call], *names: str) -> list[Call]:
@@ -124,12 +131,15 @@ def check_misses(calls: list[Call], excuses: Excuses) -> Iterator[str]:
     writes = _writes(calls)
     removals = [one for one in writes if one.name in ("delete", "sweep")]
     for read in (one for one in _done(calls, "get") if one.result is None):
-        stored = [one for one in _done(writes, "set", "put_if_absent") if one.ended_at < read.started_at]
+        stored = [
+            one for one in _done(writes, "set", "put_if_absent") if one.ended_at < read.started_at
+        ]
         if not stored:
             continue
         last = max(stored, key=lambda one: one.started_at)
         is_removed = any(
-            one.started_at < read.ended_at and (one.outcome is not Outcome.OK or one.ended_at > last.started_at)
+            one.started_at < read.ended_at
+            and (one.outcome is not Outcome.OK or one.ended_at > last.started_at)
             for one in removals
         )
         if not is_removed and not excuses.may_be_dropped(last, read, writes):
@@ -178,14 +188,18 @@ def check_counter(calls: list[Call], excuses: Excuses) -> Iterator[str]:
             if is_behind and not excuses.may_be_dropped(earlier, call, writes):
                 yield f"lost: {call}, after {earlier}"
                 break
-            if is_twin and not any(excuses.may_be_dropped(*pair, writes) for pair in ((earlier, call), (call, earlier))):
+            if is_twin and not any(
+                excuses.may_be_dropped(*pair, writes) for pair in ((earlier, call), (call, earlier))
+            ):
                 yield f"counted as one: {call}, and {earlier}"
                 break
 
 
 def check_lock(calls: list[Call], excuses: Excuses) -> Iterator[str]:
     """A lock has one holder, also in a split, and its tokens rise, also after a loss."""
-    holds = sorted((one for one in _done(calls, "acquire") if one.result), key=lambda one: one.ended_at)
+    holds = sorted(
+        (one for one in _done(calls, "acquire") if one.result), key=lambda one: one.ended_at
+    )
     for first, second in itertools.combinations(holds, 2):
         if excuses.lets_all_serve and (excuses.is_in_split(first) or excuses.is_in_split(second)):
             continue
@@ -193,7 +207,11 @@ def check_lock(calls: list[Call], excuses: Excuses) -> Iterator[str]:
         if second.ended_at < min(first.argument, second.argument) and not is_lost:
             yield f"two holders: {first}, and {second}"
         is_wall_time = is_lost and "clock" in excuses.kinds
-        if first.ended_at < second.started_at and second.result <= first.result and not is_wall_time:
+        if (
+            first.ended_at < second.started_at
+            and second.result <= first.result
+            and not is_wall_time
+        ):
             yield f"a token falls: {second}, after {first}"
 
 
@@ -219,7 +237,9 @@ def check_database(calls: list[Call], excuses: Excuses) -> Iterator[str]:
     if source is None and read.result is not None:
         yield f"{read}: no write of that value was applied"
     for write in _done(calls, "set"):
-        is_later = source is None or (source.outcome is Outcome.OK and source.ended_at < write.started_at)
+        is_later = source is None or (
+            source.outcome is Outcome.OK and source.ended_at < write.started_at
+        )
         if is_later and not excuses.is_lost(write, read) and not excuses.are_apart(write, read):
             yield f"not flushed: {read}, after {write}"
 

@@ -127,7 +127,9 @@ class Nemesis:
 
     async def _split(self, fault: Fault, *side: Host) -> None:
         others = [host for host in self._stage.hosts if host not in side]
-        await self._hold(_both_ways([one.ip for one in side], [one.ip for one in others]), fault.lasting)
+        await self._hold(
+            _both_ways([one.ip for one in side], [one.ip for one in others]), fault.lasting
+        )
 
     async def _hold(self, cuts: list[tuple[str, str]], seconds: float) -> None:
         self._cuts += cuts
@@ -141,7 +143,9 @@ class Nemesis:
         hosts = self._stage.hosts
         everybody = [*self.outsiders, *(host.ip for host in hosts)]
         self._network.heal()
-        for cut in self._cuts + _both_ways([host.ip for host in hosts if host.is_silent], everybody):
+        for cut in self._cuts + _both_ways(
+            [host.ip for host in hosts if host.is_silent], everybody
+        ):
             self._network.cut(*cut)
 
     async def _noise(self, fault: Fault, source: Host, target: Host) -> None:

@@ -79,7 +79,10 @@ async def _run(world: World, result: Result, say: Callable[[str], None]) -> None
         settings["stores"] = {"behind": StoreConfig(store=database, read=False, write="behind")}
     stage = Stage(world, store, settings)
     watch = Watch(stage, lets_all_serve=settings.get("member_quorum") == 1, say=say)
-    callers, nemesis = Callers(stage, watch, works, settings["partition_count"]), Nemesis(stage, watch)
+    callers, nemesis = (
+        Callers(stage, watch, works, settings["partition_count"]),
+        Nemesis(stage, watch),
+    )
     try:
         async with stage.tasks:
             await _form(stage, schedule.size)
@@ -156,4 +159,8 @@ def _compare_replicas(stage: Stage) -> list[str]:
     for node in filter(None, (host.node for host in stage.hosts)):
         for partition, digest in node.inspect("digests").items():
             digests.setdefault(partition, set()).add(tuple(digest))
-    return [f"the replicas of partition {one} differ" for one, found in digests.items() if len(found) > 1]
+    return [
+        f"the replicas of partition {one} differ"
+        for one, found in digests.items()
+        if len(found) > 1
+    ]

@@ -64,13 +64,17 @@ def _draw_fault(rng: Random, at: float, kind: str, hosts: int) -> Fault:
     if rng.random() < 0.5:
         settings[rng.choice(("tables", "tables", "rows"))] = rng.randint(1, 6)
     lasting = 0.0 if kind in ("kill", "drain", "join", "clock") else _draw_lasting(rng)
-    return Fault(round(at, 3), kind, tuple(rng.sample(range(hosts), counts.get(kind, 1))), lasting, settings)
+    return Fault(
+        round(at, 3), kind, tuple(rng.sample(range(hosts), counts.get(kind, 1))), lasting, settings
+    )
 
 
 def _draw_full_stop(rng: Random, at: float, hosts: int) -> list[Fault]:
     """Stop all members in one order, and start them in another."""
     gap, kind = rng.choice((0.0, 0.1, 2.0)), rng.choice(("down", "down", "close"))
-    stops = {index: at + gap * number for number, index in enumerate(rng.sample(range(hosts), hosts))}
+    stops = {
+        index: at + gap * number for number, index in enumerate(rng.sample(range(hosts), hosts))
+    }
     last = max(stops.values())
     return [
         Fault(round(stop, 3), kind, (index,), round(last - stop + _draw_lasting(rng), 3))

@@ -151,4 +151,6 @@ class Stage:
     def _views(self) -> list[object]:
         shown = ("table_version", "members", "migrating", "unsettled", "refusal")
         statuses = {host.index: host.node and host.node.inspect("status") for host in self.running}
-        return [(index, one and {name: one[name] for name in shown}) for index, one in statuses.items()]
+        return [
+            (index, one and {name: one[name] for name in shown}) for index, one in statuses.items()
+        ]

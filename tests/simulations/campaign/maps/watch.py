@@ -174,7 +174,9 @@ class Watch:
         last = next(reversed(self.effective.values()))
         if 2 * sum(seat.id in table.present for seat in last.voters) > len(last.voters):
             self._fail(f"most members of {describe(last)} begin empty")
-        elif not self._has_network_faults and not any(self._is_lost(one, table) for one in last.seats):
+        elif not self._has_network_faults and not any(
+            self._is_lost(one, table) for one in last.seats
+        ):
             self._fail(f"a cluster begins empty, although all stores of {describe(last)} are there")
 
     def _check_losses(self, base: Table, table: Table) -> None:
@@ -195,7 +197,10 @@ class Watch:
             self.effective[table.id] = table
             self._stir()
             for partition, row in enumerate(table.rows):
-                if row.owner and self._owners.setdefault((partition, row.epoch), row.owner) != row.owner:
+                if (
+                    row.owner
+                    and self._owners.setdefault((partition, row.epoch), row.owner) != row.owner
+                ):
                     self._fail(f"partition {partition} has two owners in one epoch")
         self.serving()
 
