@@ -200,7 +200,7 @@ def _are_lost(missing: list[Seat], survey: Survey) -> bool:
 def _without_quorum(heads: list[Table], survey: Survey) -> Verdict | Refusal:
     """Begin empty if no running side can have the quorum instead, or if this one has only just started."""
     missing: dict[Address, Seat] = {}
-    is_minority = is_slow = False
+    is_minority, is_slow = False, any(member not in survey.reports for member in survey.alive)
     for table in heads:
         voters = {seat.store: seat for one in _electorates(table, survey) for seat in one}
         votes = sum(survey.vote_of(seat) is not None for seat in voters.values())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -11,8 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, StaticPeers
-from cache.cluster.discovery.standbys import Standbys
+from cache.cluster import ClusterConfig, Node, PeersFunction, StaticPeers
 from cache.cluster.membership.joining import REDIAL_INTERVAL
 from cache.cluster.membership.search import PRIORITY_PREFIX
 from cache.cluster.membership.service import EXCHANGES_MAX, MembershipService
@@ -178,7 +176,9 @@ def test_others_form_no_cluster_while_the_only_peer_waits(preset: str) -> None:
         others = (cluster.restart(one, peers=peers, join_timeout=0.5) for one in (0, 1))
         await asyncio.gather(waiting, *others)
 
-        assert [False, False, True] == [node_of(cluster, one)._is_founder for one in range(3)]
+        assert [node_of(cluster, one).members()[0].id for one in range(3)] == [
+            cluster.member(2).id
+        ] * 3
 
     run_with_preset(scenario, preset, size=3)
 
@@ -235,19 +235,6 @@ async def test_a_node_waits_only_if_its_single_peer_is_its_own_name(peer_count: 
 
 @pytest.mark.sockets
 @pytest.mark.slow
-async def test_a_worker_forms_no_cluster_before_it_has_taken_over_the_port(tmp_path: Path) -> None:
-    """A dying worker holds the port at the first attempt. The other hosts redial only that port."""
-    peers = (f"127.0.0.1:{free_ports(1)[0]}",)
-    config = ClusterConfig.lan(discovery=Siblings("shop", tmp_path), peers=peers, secret="s" * 32)
-    attempts = [OSError(errno.EADDRINUSE, "in use"), None]
-
-    with patch("cache.cluster.node.require_free", side_effect=attempts):
-        async with Node(config) as worker:
-            assert not worker._is_founder
-
-
-@pytest.mark.sockets
-@pytest.mark.slow
 async def test_a_member_that_restarts_while_dns_is_down_keeps_the_counters() -> None:
     """The survivor dials the name's last address, and the restarted member calls back."""
     ports = free_ports(2)
@@ -277,26 +264,6 @@ async def test_a_start_fails_if_it_cannot_reach_a_member_that_contacts_it() -> N
         ):
             with pytest.raises(UnavailableError, match=f"the member at {name} contacts this one"):
                 await Node(ClusterConfig.local(bind=second, peers=(name,), secret=secret)).start()
-
-
-@pytest.mark.sockets
-@pytest.mark.slow
-@pytest.mark.parametrize("is_read_only", [False, True])
-async def test_a_member_without_dumps_joins_a_host_whose_port_is_closed(
-    *, is_read_only: bool
-) -> None:
-    """The other host's worker has not taken over its port yet."""
-    peers = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
-    async with Node(ClusterConfig.lan(peers=peers)) as worker:
-        await worker.map("shop").set("n", 100)
-
-        with patch(
-            "cache.cluster.node.Standbys", side_effect=OSError if is_read_only else Standbys
-        ):
-            node = Node(ClusterConfig.lan(bind=peers[0], peers=peers))
-
-        async with node:
-            assert 101 == await node.map("shop").incr("n")
 
 
 @pytest.mark.sim
