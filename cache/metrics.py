@@ -5,7 +5,7 @@ Counting costs one addition. `snapshot()` returns all readings by name, for `sta
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 
 class Counter:
@@ -27,6 +27,7 @@ class Metrics:
     def __init__(self) -> None:
         self._counters: dict[str, Counter] = {}
         self._gauges: dict[str, Callable[[], float]] = {}
+        self._groups: list[Callable[[], Mapping[str, float]]] = []
 
     def counter(self, name: str) -> Counter:
         """Return the counter `name`, creating it on first use."""
@@ -39,8 +40,14 @@ class Metrics:
         """Register a gauge. Each snapshot calls `read`."""
         self._gauges[name] = read
 
+    def include(self, read: Callable[[], Mapping[str, float]]) -> None:
+        """Register readings that are taken together. Each snapshot calls `read`."""
+        self._groups.append(read)
+
     def snapshot(self) -> dict[str, float]:
         """Return every reading by name, sorted."""
         readings: dict[str, float] = {name: c.value for name, c in self._counters.items()}
         readings.update((name, read()) for name, read in self._gauges.items())
+        for group in self._groups:
+            readings.update(group())
         return dict(sorted(readings.items()))

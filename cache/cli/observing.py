@@ -19,9 +19,8 @@ from cache.errors import UnavailableError
 
 if TYPE_CHECKING:
     from cache.cluster.monitoring.observer import Observer
-    from cache.cluster.monitoring.report_types import StoreReport
+    from cache.cluster.monitoring.report_types import EventReport, StoreReport
     from cache.cluster.monitoring.view_types import (
-        EventRow,
         ExplainedKey,
         MapRow,
         NotableKeys,
@@ -130,20 +129,17 @@ def events(*, as_json: bool, target: Target) -> None:
 @target_options
 def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) -> None:
     """Show the owner, replicas, version and expiry of KEY, never its value; exit with 1 if it is absent."""
-    from cache.cluster.monitoring.meter import MAPS_MAX
 
-    async def read(observer: Observer) -> tuple[list[ExplainedKey], int]:
+    async def read(observer: Observer) -> list[ExplainedKey]:
         await _warn_of_missing_reports(observer)
         names = [map_name] if map_name else [one["name"] for one in await observer.maps()]
         found = [await observer.explain(name, key) for name in names]
-        return [one for one in found if one["present"] or map_name], len(names)
+        return [one for one in found if one["present"] or map_name]
 
-    (found, map_count), is_one_host = _observe(target, lambda observer: _with_kind(observer, read))
+    found, is_one_host = _observe(target, lambda observer: _with_kind(observer, read))
     _print(found if as_json else _explained(found, is_one_host=is_one_host), as_json=as_json)
     if not any(one["present"] for one in found):
         place = f"map {map_name!r}" if map_name else "any map"
-        if map_count >= MAPS_MAX and not is_one_host:  # A member lists no more.
-            place = f"the first {map_count} maps; name its map with --map"
         fail(f"no key {key!r} in {place}", NOT_FOUND)
 
 
@@ -198,8 +194,7 @@ def _state(overview: Overview) -> Iterator[str]:
     )
     for one in overview["problems"]:
         title = "" if one["level"] == "note" else f"{one['level'].upper()}: {one['title']} "
-        todo = "`cache events` lists them." if "event" in one else one["todo"]
-        yield from _wrapped(f"{title}{one['detail']} {todo}")
+        yield from _wrapped(f"{title}{one['detail']} {one['todo']}")
     yield ""
 
 
@@ -303,16 +298,13 @@ def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> I
     yield from (*_maps(busiest[:5]), "", *_keys(all_keys))
 
 
-def _events(found: list[EventRow]) -> Iterator[str]:
+def _events(found: list[EventReport]) -> Iterator[str]:
     indent = " " * 21
     for event in found:
         is_calm = event["level"] == "note" or (event["level"] == "wait" and event["ended_at"])
         level = "" if is_calm else f"{event['level'].upper()}: "
         yield f"{local_time(event['at'])}  {level}{event['title']}"
         yield from _wrapped(" ".join([event["because"], *(f"{t}." for t in event["then"])]), indent)
-        for one in event.get("dropped", ()):
-            fate = f"the write of {one['lost_by']} lost to that of {one['kept_by']}"
-            yield from _wrapped(f"{one['map']} {one['key']}: {fate}", indent)
 
 
 def _explained(found: list[ExplainedKey], *, is_one_host: bool) -> Iterator[str]:
@@ -329,12 +321,10 @@ def _explained(found: list[ExplainedKey], *, is_one_host: bool) -> Iterator[str]
         if one["owner"] not in (None, one["seen_by"]):
             facts["seen by"] = f"{one['seen_by']}, because the owner does not respond"
         if one["present"]:
-            # A loaded value names no writer, and a member that is gone has no name.
-            writer = f", on {one['written_by']}" if one["written_by"] else ""
             facts |= {
                 "size": size(one["bytes"]),
                 "version": one["version"] or "-",
-                "last change": f"{duration(one['age'])} ago{writer}",
+                "last change": f"{duration(one['age'])} ago",
                 "time left": "no expiry" if one["ttl"] is None else duration(one["ttl"]),
             }
         yield from [""] * bool(number)

@@ -148,6 +148,19 @@ class Inspection:
         lack = f"the cluster has {count} of the {wanted} members of its member_quorum"
         return self._placement.standing.refusal or (lack if wanted > max(count, 1) else None)
 
+    def why_unready(self) -> str | None:
+        """Return why this member should get no traffic, or None. Another member's death is no reason."""
+        if refusal := self.refusal():
+            return refusal
+        if self._placement.wish != "stay":
+            return "the member is leaving"
+        if self.was_complete:
+            return None
+        if missing := self.missing_members():
+            wanted = self._config.min_members
+            return f"{wanted - missing} of {wanted} members have joined (min_members)"
+        return f"{self._placement.table.under_replicated()} partitions lack a replica"
+
     def report(self, what: str) -> Any:  # Any: MessagePack values
         """Return the report that `what` names; see `Node.inspect`."""
         topic, _, rest = what.partition(":")
@@ -194,6 +207,7 @@ class Inspection:
             "refusal": self.refusal(),
             "settled": is_ready and is_current and stats.settled,
             "stores": sorted(self._config.stores),
+            "unready": self.why_unready(),
             "version": PROTOCOL_VERSION,
         }
 

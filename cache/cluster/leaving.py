@@ -59,6 +59,7 @@ async def leave(services: Services, wish: Wish) -> DrainReceipt:
     await wait_while(lambda: _is_awaited(services))
     remaining = 0 if placement.has_left else len(placement.table.held_by(me))
     voting = len(services.consensus.voting(with_state=True))
+    await services.ports.finish()
     await services.consensus.close_sessions(SESSIONS_TIMEOUT)
     await services.context.rpc.until_replies_are_sent(deadline)
     await services.context.finder.withdraw()

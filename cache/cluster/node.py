@@ -131,10 +131,6 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         self._leaving = asyncio.Lock()
         self._receipt: DrainReceipt | None = None
         self._closing: asyncio.Task[None] | None = None
-        self.resp_address: Address | None = None
-        """The address for Redis clients, or None if there is none."""
-        self.http_address: Address | None = None
-        """The address of the HTTP port, or None if there is none."""
 
     # -- identity ----------------------------------------------------------------------------
 
@@ -152,6 +148,16 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
     def address(self) -> Address:
         """The address at which other members reach this node; usable as a peer once started."""
         return self._address
+
+    @property
+    def resp_address(self) -> Address | None:
+        """The address for Redis clients, or None if there is none."""
+        return self._built.ports.resp_address if self._built else None
+
+    @property
+    def http_address(self) -> Address | None:
+        """The address of the HTTP port, or None if there is none."""
+        return self._built.ports.http_address if self._built else None
 
     def __repr__(self) -> str:
         return f"<Node {self._name} at {self._address} {self._state}>"
@@ -246,6 +252,7 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
                 rpc=rpc,
                 processors=self._processors,
                 inspect=self.inspect,
+                observer=self.observer,
                 drain=self._drain_remotely,
             )
         )
@@ -549,7 +556,7 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         "keys:<map>". `observer` combines further ones.
         """
         self._require_serving()
-        return self._services.inspection.report(what)
+        return self._services.monitoring.report(what)
 
     @property
     def _services(self) -> Services:

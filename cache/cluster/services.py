@@ -25,8 +25,10 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps import DistributedMap
 from cache.cluster.membership.joining import JoinRules
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.placement.coordinator import Coordinator
 from cache.cluster.placement.service import Placement
+from cache.cluster.ports import Ports
 from cache.cluster.replication.service import Replication
 from cache.cluster.replication.shelf import Shelf
 from cache.cluster.scope import Scope
@@ -41,6 +43,7 @@ from cache.upgrades.first_cluster import Upgrade
 
 if TYPE_CHECKING:
     from cache.cluster.admission.gate import AdmissionGate
+    from cache.cluster.monitoring.observer import Observer
     from cache.storage.base import Storage
 
 
@@ -65,6 +68,7 @@ class NodeContext:
     rpc: RpcEndpoint
     processors: Processors
     inspect: Callable[[str], Any]
+    observer: Callable[[], Observer]
     drain: Callable[[], Awaitable[dict[str, Any]]]
 
 
@@ -108,6 +112,8 @@ class Services:
             clock=clock,
             metrics=context.metrics,
         )
+        self.monitoring = Monitoring(self)
+        self.ports = Ports(self)
         self.work_link = WorkLink(config, context.environment, rpc, membership, self.consistent)
         self.gate = self._gate() if config.admit == "ask" else None
         Gateway(
@@ -155,6 +161,7 @@ class Services:
     async def start(self) -> None:
         """Join the cluster, and return once a table with this member has taken effect."""
         scope, has_table = self.context.scope, asyncio.Event()
+        await self.ports.open_http()
         await self.consensus.open()
         if self.gate is not None:
             await self.gate.open()
@@ -172,6 +179,7 @@ class Services:
             await has_table.wait()
             await self.upgrade.run()
         await self.maps.start()
+        await self.ports.open_resp()
 
     async def _hand_on_strays(self) -> None:
         strays = self.replication.strays
@@ -190,6 +198,7 @@ class Services:
         self.events.close()
         self.placement.is_started = False
         self.replication.close()
+        await self.ports.close()
         await self.maps.close(flushes=False)
         await self.backend.close()
 

@@ -1,29 +1,42 @@
-"""OpenTelemetry for a member or a client: spans that follow a call across members, and all readings.
+"""OpenTelemetry for a member, a worker or a client: spans that follow a call across members, and readings.
 
-The package never imports this module. `instrument` wraps one router and one endpoint, or the backend of one
-host, so other nodes pay nothing. Spans name maps and members, never keys, values or the text of an error.
+The package never imports this module. `instrument` wraps the methods of one backend, so other nodes pay
+nothing. Spans name maps and members, never keys, values or the text of an error.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Iterable
-from contextlib import suppress
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from cache.backends.host import Host
+from cache.cluster.calls.backend import ClusterBackend
+from cache.cluster.calls.lines import Lines, Requests
+from cache.cluster.calls.messages import Read, Run
+from cache.cluster.calls.parts import is_narrowed
 from cache.cluster.client.client import ClusterClient
-from cache.cluster.host_node import HostNode
+from cache.cluster.facade import NodeFacade
+from cache.cluster.ids import Address
 from cache.cluster.monitoring.histogram import BOUNDS
-from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES, HOST_GAUGES
+from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
 from cache.cluster.monitoring.report_types import MetricsReport
 from cache.cluster.node import Node
-from cache.errors import CacheError, ConfigError
+from cache.cluster.replication.messages import Replicate
+from cache.cluster.services import Services
+from cache.cluster.transport.messages import Traced
+from cache.cluster.transport.rpc import Handler, Peer
+from cache.cluster.wire.encoding import encode_message
+from cache.cluster.wire.registry import Reply, Request
+from cache.errors import CacheError, CodecError, ConfigError
+from cache.features.backend import Backend
 from cache.features.entries.operations import Edits, Get, Put, Removals
 from cache.features.handle import Handle
-from cache.ports.reports import Reports
 from cache.store.operation import Operation
 from cache.store.policies import HIDDEN
 
@@ -35,109 +48,243 @@ except ModuleNotFoundError as error:
         "cache.cluster.telemetry needs one more library: pip install 'cachegrid[opentelemetry]'"
     ) from error
 
-# Any: requests of several types, and the arguments of wrapped methods, in this whole module.
+# Any: the arguments and the results of wrapped methods, in this whole module.
 
 __all__ = ["instrument"]
 
 INTERVAL: Final = 5.0
-"""Seconds between two copies of the readings. Exporters run in threads, which must not read a live member."""
+"""Seconds between two copies of the readings."""
 
-TRACED: Final = frozenset(
-    {
-        *("Get", "GetMany", "GetEntry", "GetNear", "TimeToLive", "ScanEntries", "FindEntries"),
-        *("Set", "SetMany", "Modify", "Execute", "DeleteMany", "Pipelined", "InvalidateTags"),
-        *("BeginLoad", "EndLoad", "AcquireLock", "ReleaseLock"),
-        *("Replicate", "ReplicateEach", "ReplicateBundle"),
-    }
-)
+TRACED: Final = (Read, Run, Replicate)
 """The requests that get spans. Background tasks send the others, and inherit a context only by accident."""
 
-OPERATIONS: Final = {"read": "get", "set": "set", "call_owner": "call", "to_members": "batch"}
-"""The name of the operation for each method of `Router` that gets a span and a duration."""
+TRACED_BYTES_MAX: Final = 64 << 10
+"""A larger request stays plain, so that it cannot outgrow a limit."""
 
-HOST_OPERATIONS: Final = {Get: "get", Put: "set", Edits: "batch", Removals: "batch"}
-"""The same on one host, by type. Any other operation on a key is a "call"."""
+OPERATIONS: Final = {Get: "get", Put: "set", Edits: "batch", Removals: "batch"}
+"""The names of operations in spans. Any other operation on a key is a "call"."""
 
 _W3C: Final = TraceContextTextMapPropagator()
 _SCOPES: Final = count()
 """Numbers the instrumented members of this process, because their names may repeat."""
+_is_timed: Final = ContextVar("is_timed", default=False)
+"""Whether a wrapped method is running, because they call each other."""
 
 
 def instrument(
-    node: Node | HostNode | ClusterClient,
+    node: Node | NodeFacade[Any] | ClusterClient,
     *,
     tracer_provider: trace.TracerProvider | None = None,
     meter_provider: metrics.MeterProvider | None = None,
 ) -> None:
-    """Report the spans and the metrics of a member or a client, until it closes.
+    """Report the spans and the metrics of a member, a worker or a client, until it closes.
 
     Call it before the node starts, for example by `setup="cache.cluster.telemetry:instrument"`, or later
-    on its event loop. A client must have started. The providers default to the global ones.
+    on its event loop. The providers default to the global ones.
 
     Raises:
         ConfigError: the node is instrumented already.
-        ClosedError: the client is not open.
     """
     tracer = trace.get_tracer("cachegrid", tracer_provider=tracer_provider)
 
-    def new_meter(name: str, *, is_instrumented: bool) -> metrics.Meter:
-        if is_instrumented:
+    def attach(backend: Backend, name: str) -> tuple[_Spans, metrics.Meter]:
+        if "run" in vars(backend):
             raise ConfigError(f"{node!r} is instrumented already; call instrument only once")
         # A provider keeps only the first callback of an instrument, so each member needs its own scope.
         scope = {"cache.member": name, "cache.scope": str(next(_SCOPES))}
-        return metrics.get_meter("cachegrid", "", meter_provider, None, scope)
+        meter = metrics.get_meter("cachegrid", "", meter_provider, None, scope)
+        spans = _Spans(tracer, meter, backend, name)
+        spans.wrap_operations()
+        return spans, meter
 
-    if isinstance(node, HostNode):
-        meter = new_meter(node.name, is_instrumented="run" in vars(node._host.backend))
-        _HostSpans(tracer, meter, node._host, node.name).wrap()
-        _HostReadings(meter, node.name, node._host)
+    def attach_member(services: Services) -> None:
+        spans, meter = attach(services.backend, services.membership.local().name)
+        spans.wrap_endpoint(services)
+        following = _Readings(meter).follow(services.monitoring.readings)
+        services.context.scope.spawn(following, name="telemetry")
+
+    if isinstance(node, ClusterClient):
+        attach(node.backend, "client")[0].wrap_lines(node.backend)
+    elif isinstance(node, NodeFacade):
+        backend = node._opening.maps.backend
+        is_worker = isinstance(backend, ClusterBackend)
+        spans, meter = attach(backend, "worker" if is_worker else node.name)
+        if isinstance(backend, ClusterBackend):
+            spans.wrap_lines(backend)
+        _Readings(meter, partial(node.inspect, "metrics"))
+    else:
+        node.with_services(attach_member)
 
 
-class _HostSpans:
-    """Makes the spans of the operations that this process applies to the store of its host."""
+class _Spans:
+    """Makes the spans of one backend, inside traces that the application has begun."""
 
-    def __init__(self, tracer: trace.Tracer, meter: metrics.Meter, host: Host, member: str) -> None:
+    def __init__(
+        self, tracer: trace.Tracer, meter: metrics.Meter, backend: Backend, member: str
+    ) -> None:
         self._tracer = tracer
-        self._backend = host.backend
-        self._run_plainly = host.backend.run
+        self._backend = backend
         self._member = {"cache.member": member}
-        self._durations = _durations(meter)
+        self._durations = meter.create_histogram(
+            "cache.operation.duration",
+            "s",
+            "Time that a caller waited for an operation, including retries.",
+            explicit_bucket_boundaries_advisory=BOUNDS,
+        )
 
-    def wrap(self) -> None:
-        """Replace the method on this backend, and in the handles that have bound it."""
-        self._backend.run = self._run  # type: ignore[method-assign]  # Only this backend pays.
-        for handle in self._backend.tally.handles():
-            if isinstance(handle, Handle) and handle._edit == self._run_plainly:
-                handle._edit = self._run
+    def wrap_operations(self) -> None:
+        """Replace the methods on the backend, and in the handles that have bound one."""
+        backend = self._backend
+        run, run_all, fetch = backend.run, backend.run_all, backend.fetch
+        wrapped = {
+            "run": lambda one: self._timed(
+                OPERATIONS.get(type(one), "call"), _map_of([one]), run, one
+            ),
+            "run_all": lambda some: self._timed("batch", _map_of(some), run_all, some),
+        }
+        if isinstance(backend, ClusterBackend):  # On one host, it never waits.
+            wrapped["fetch"] = lambda name, keys: self._timed(  # type: ignore[assignment,misc]
+                "get" if len(keys) == 1 else "batch", name, fetch, name, keys
+            )
+        for name, method in wrapped.items():
+            setattr(backend, name, method)
+        for handle in backend.tally.handles():
+            if isinstance(handle, Handle) and handle._edit == run:
+                handle._edit = backend.run
 
-    async def _run(self, operation: Operation[Any]) -> Any:
-        map_name, key, _ = operation.at
-        if not key or HIDDEN in map_name:
-            return await self._run_plainly(operation)
-        name, began = HOST_OPERATIONS.get(type(operation), "call"), self._backend.monotonic()
-        attributes, span = {**self._member, "cache.operation": name}, None
-        if trace.get_current_span().is_recording():
+    async def _timed(
+        self,
+        name: str,
+        map_name: str | None,
+        method: Callable[..., Awaitable[Any]],
+        *arguments: Any,
+    ) -> Any:
+        if map_name is None or _is_timed.get():
+            return await method(*arguments)
+        attributes, began = {**self._member, "cache.operation": name}, self._backend.monotonic()
+        _is_timed.set(True)
+        try:
+            if not trace.get_current_span().is_recording():
+                return await method(*arguments)
             named = {**self._member, "cache.map": map_name}
             span = self._tracer.start_span(f"cache.{name}", attributes=named)
-        failure = None
-        try:
-            return await self._run_plainly(operation)
+            with _inside(span):
+                result = await method(*arguments)
+            span.end()
         except Exception as error:
-            failure, attributes["error.type"] = error, type(error).__name__
+            attributes["error.type"] = type(error).__name__
             raise
+        else:
+            return result
         finally:
+            _is_timed.set(False)
             self._durations.record(self._backend.monotonic() - began, attributes)
+
+    # -- requests ------------------------------------------------------------------------------
+
+    def wrap_endpoint(self, services: Services) -> None:
+        """Trace the requests that a member sends and serves."""
+        rpc = services.context.rpc
+        call = rpc.call
+
+        def traced(to: Address, request: Request, **options: Any) -> asyncio.Future[Reply]:
+            span, request = self.send(to, request)
+            response = call(to, request, **options)
             if span is not None:
-                _end(span, failure)
+                _end_with(span, response)
+            return response
+
+        rpc.call = traced  # type: ignore[method-assign]  # Only this endpoint pays.
+        rpc.serve_traced = self._serve
+
+    def wrap_lines(self, backend: ClusterBackend) -> None:
+        """Trace the requests of a process that is no member, under both drivers."""
+        lines = backend.lines
+
+        async def traced() -> Lines:
+            plain = await lines()
+            return _TracedLines(plain, self) if trace.get_current_span().is_recording() else plain
+
+        backend.lines = traced  # type: ignore[method-assign]  # Only this backend pays.
+
+    def send(self, to: Address, request: Request) -> tuple[trace.Span | None, Request]:
+        """Return the span of a request, if it gets one, and what to send in its place."""
+        if type(request) not in TRACED or not trace.get_current_span().is_recording():
+            return None, request
+        span, carrier = self._start(request, trace.SpanKind.CLIENT), dict[str, str]()
+        span.set_attribute("server.address", to)
+        _W3C.inject(carrier, trace.set_span_in_context(span))
+        with suppress(CodecError):  # The connection reports this.
+            if len(body := encode_message(request)) < TRACED_BYTES_MAX and carrier:
+                return span, Traced(carrier["traceparent"], body)
+        return span, request
+
+    def _serve(self, parent: str, handler: Handler, request: Request, peer: Peer) -> Any:
+        if type(request) not in TRACED:
+            return handler(request, peer)
+        span = self._start(request, trace.SpanKind.SERVER, _W3C.extract({"traceparent": parent}))
+        with _inside(span):
+            response = handler(request, peer)
+        _end_with(span, response)
+        return response
+
+    def _start(self, request: Request, kind: trace.SpanKind, parent: Any = None) -> trace.Span:
+        return self._tracer.start_span(
+            f"cache/{type(request).__name__}", parent, kind, self._member
+        )
 
 
-def _durations(meter: metrics.Meter) -> metrics.Histogram:
-    return meter.create_histogram(
-        "cache.operation.duration",
-        "s",
-        "Time that a caller waited for an operation, including retries.",
-        explicit_bucket_boundaries_advisory=BOUNDS,
-    )
+class _TracedLines:
+    """`Lines` for one traced call."""
+
+    def __init__(self, lines: Lines, spans: _Spans) -> None:
+        self._lines = lines
+        self._spans = spans
+
+    async def call(self, address: Address, request: Request, timeout: float) -> Any:
+        return (await self.exchange([(address, request)], timeout))[0]
+
+    async def exchange(self, requests: Requests, timeout: float, **options: Any) -> Sequence[Any]:
+        sent = [(address, *self._spans.send(address, request)) for address, request in requests]
+        replies: Sequence[Any] = [None] * len(sent)
+        try:
+            replies = await self._lines.exchange(
+                [(to, one) for to, _, one in sent], timeout, **options
+            )
+            return replies
+        finally:
+            for (_, span, _), reply in zip(sent, replies, strict=True):
+                if span is not None:
+                    _end(span, reply if isinstance(reply, CacheError) else None)
+
+
+def _map_of(operations: Sequence[Operation[Any]]) -> str | None:
+    """Return the map of operations on keys, or None for those that get no span."""
+    if not operations or is_narrowed(at := operations[0].at):
+        return None
+    return at[0] if at[1] and HIDDEN not in at[0] else None
+
+
+@contextmanager
+def _inside(span: trace.Span) -> Iterator[None]:
+    """Make a span the current one, and end it at an exception."""
+    try:
+        with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+            yield
+    except BaseException as error:
+        _end(span, error)
+        raise
+
+
+def _end_with(span: trace.Span, response: object) -> None:
+    if isinstance(response, asyncio.Future):
+        response.add_done_callback(
+            lambda done: _end(
+                span, asyncio.CancelledError() if done.cancelled() else done.exception()
+            )
+        )
+    else:
+        span.end()
 
 
 def _end(span: trace.Span, error: BaseException | None) -> None:
@@ -148,16 +295,21 @@ def _end(span: trace.Span, error: BaseException | None) -> None:
 
 
 class _Readings:
-    """Offers the latest copy of a member's readings to the threads of exporters."""
+    """Offers a recent copy of the readings to the threads of exporters.
 
-    def __init__(self, meter: metrics.Meter, member: str) -> None:
-        self._member = {"cache.member": member}
+    Args:
+        read: returns the readings in any thread. A member has `follow` instead, because it needs its loop.
+    """
+
+    def __init__(
+        self, meter: metrics.Meter, read: Callable[[], MetricsReport] | None = None
+    ) -> None:
+        self._read = read
+        self._read_at = -math.inf
         self._latest: dict[str, list[metrics.Observation]] = {}
         by_map = [(one.name, one.kind, one.meaning) for one in BY_MAP.values()]
         counters = [(name, "counter", meaning) for name, (meaning, _) in COUNTERS.items()]
-        gauges = [
-            (name, "gauge", meaning) for name, (meaning, _) in {**GAUGES, **HOST_GAUGES}.items()
-        ]
+        gauges = [(name, "gauge", meaning) for name, (meaning, _) in GAUGES.items()]
         for name, kind, meaning in (*by_map, *counters, *gauges):
             callbacks = [partial(self._observe, name)]
             if kind == "gauge":
@@ -168,35 +320,34 @@ class _Readings:
     def _observe(
         self, name: str, options: metrics.CallbackOptions
     ) -> Iterable[metrics.Observation]:
+        if self._read is not None and time.monotonic() >= self._read_at + INTERVAL:
+            self._copy(self._read)
+            self._read_at = time.monotonic()
         return self._latest.get(name, ())
 
-    def _copy(self, report: MetricsReport) -> None:
+    async def follow(self, read: Callable[[], MetricsReport]) -> None:
+        """Copy the readings until the node closes."""
+        try:
+            while True:
+                self._copy(read)
+                await asyncio.sleep(INTERVAL)
+        finally:
+            self._latest = {}
+
+    def _copy(self, read: Callable[[], MetricsReport]) -> None:
+        try:
+            report = read()
+        except CacheError:  # The cache is closed, or its store cannot be read.
+            self._latest = {}
+            return
+        member = {"cache.member": report["name"]}
         latest = {
-            name: [metrics.Observation(value, self._member)]
+            name: [metrics.Observation(value, member)]
             for name, value in (report["counters"] | report["gauges"]).items()
         }
         for field, one in BY_MAP.items():
             latest[one.name] = [
-                metrics.Observation(counts[field], {**self._member, "cache.map": name})
+                metrics.Observation(counts[field], {**member, "cache.map": name})
                 for name, counts in report["maps"].items()
             ]
         self._latest = latest
-
-
-class _HostReadings(_Readings):
-    """Reads the store of a host in the exporter's own thread, so that an idle process does no work."""
-
-    def __init__(self, meter: metrics.Meter, member: str, host: Host) -> None:
-        self._reports = Reports(host)
-        self._now = host.backend.monotonic
-        self._copy_at = -math.inf
-        super().__init__(meter, member)
-
-    def _observe(
-        self, name: str, options: metrics.CallbackOptions
-    ) -> Iterable[metrics.Observation]:
-        if self._now() >= self._copy_at:
-            self._latest, self._copy_at = {}, self._now() + INTERVAL
-            with suppress(CacheError):  # The cache is closed, or its store cannot be read.
-                self._copy(self._reports.readings())
-        return super()._observe(name, options)

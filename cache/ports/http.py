@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn
 
 from cache.cluster.ids import Address
@@ -11,19 +9,12 @@ from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.port import HttpPort
 from cache.errors import CacheError, ConfigError
 from cache.ports.reports import observer_of
+from cache.ports.roles import OpenPort
 from cache.store.shards import BusyError
 from cache.store.stating import AT, ReadSettings
 
 if TYPE_CHECKING:
     from cache.backends.host import Host
-
-
-@dataclass(frozen=True, slots=True)
-class OpenPort:
-    """A port that listens. It releases its inherited sockets in a forked child."""
-
-    address: str
-    close: Callable[[], Awaitable[None]]
 
 
 async def open_port(host: Host) -> OpenPort:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import socket
 import sys
 import time
@@ -11,10 +10,12 @@ from weakref import WeakKeyDictionary
 
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.ids import Address
-from cache.cluster.monitoring.histogram import empty
+from cache.cluster.monitoring.census import Census, take_census
+from cache.cluster.monitoring.figures import Figures
+from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.observer import Observer
+from cache.cluster.monitoring.readings import COUNTERS
 from cache.cluster.monitoring.report_types import (
-    NUMBER_MAX,
     EventReport,
     KeyReport,
     ListedMember,
@@ -24,13 +25,9 @@ from cache.cluster.monitoring.report_types import (
 )
 from cache.errors import ConfigError
 from cache.features.drivers import drive
-from cache.features.entries.operations import Get
-from cache.features.entries.options import format_version
-from cache.ports.census import take_census
-from cache.ports.rates import Rates, counts_of
 from cache.store.files import Files
 from cache.store.header import BORN_AT, LIFETIME
-from cache.store.rows import VERSIONS_PER_SECOND
+from cache.store.operation import Operation, R
 from cache.store.stating import AT, ReadSettings
 from cache.threads import singleton
 
@@ -39,9 +36,6 @@ if TYPE_CHECKING:
 
 ADDRESS: Final = Address("local")
 """Stands for the address of a member that listens nowhere."""
-
-PINNED_SHARE_FULL: Final = 0.85
-"""The share of the limit at which rows that are never evicted are about to be refused."""
 
 
 def observer_of(host: Host) -> Observer:
@@ -60,7 +54,7 @@ def report(host: Host, what: str) -> Any:  # Any: MessagePack values
 
 
 @singleton
-def _rates() -> WeakKeyDictionary[Host, Rates]:
+def _meters() -> WeakKeyDictionary[Host, Meter]:
     return WeakKeyDictionary()
 
 
@@ -71,7 +65,8 @@ class Reports:
         self._host = host
         self._backend = host.backend
         self._name = host.config.name or socket.gethostname()
-        self._rates = _rates().setdefault(host, Rates())
+        meter = _meters().setdefault(host, Meter())
+        self._figures = Figures(host.config, host.backend.store, self._run, self._census, meter)
 
     def report(self, what: str) -> Any:  # Any: MessagePack values
         """Return the report that `what` names; see `Node.inspect`.
@@ -87,7 +82,7 @@ class Reports:
             "members": lambda: [self._member()],
             "view": self._view,
             "sample": self._sample,
-            "trends": lambda: list(self._rates.trends),
+            "trends": lambda: list(self._figures.meter.trends),
             "history": self._history,
             "metrics": self.readings,
             "table": lambda: {"rows": [[0, [self._name], []]]},
@@ -106,14 +101,16 @@ class Reports:
         log = f"; its processes share the log in {link.resolve()}" if link.exists() else ""
         raise ConfigError(f"{self._host.app} runs on one host, which has no Raft groups{log}")
 
+    def _run(self, operation: Operation[R]) -> R:
+        return drive(self._backend.run(operation))
+
     def _files(self) -> Files:
-        drive(self._backend.run(ReadSettings(AT)))  # It opens the store, and adopts its settings.
+        self._run(ReadSettings(AT))  # It opens the store, and adopts its settings.
         return self._backend.store.files
 
-    def _processes(self) -> int:
-        files = self._files()
-        count = sum(files.is_alive(holder) for holder in files.header.holders if holder)
-        return count - self._backend.store.is_visited
+    def _census(self) -> Census:
+        self._backend.store.publish()
+        return take_census(self._run, self._backend.send)
 
     def _folder(self) -> str:
         life = self._files().life
@@ -124,7 +121,7 @@ class Reports:
         return max(0.0, self._backend.now() - born_at)
 
     def _status(self) -> dict[str, object]:
-        census = take_census(self._backend)
+        census = self._census()
         return {
             "name": self._name,
             "folder": self._folder(),
@@ -134,6 +131,7 @@ class Reports:
             "bytes": census.bytes,
             "memory_bytes_max": self._files().settings.limit,
             "ready": True,
+            "unready": None,
             "settled": True,
         }
 
@@ -143,23 +141,15 @@ class Reports:
 
     def readings(self) -> MetricsReport:
         """Return all counters and gauges."""
-        census = take_census(self._backend)
-        total = census.total
+        census = self._census()
+        gauges = {**self._figures.readings(census), "member.count": 1}
+        counters = {name: gauges.pop(name) for name in COUNTERS if name in gauges}
+        maps = self._figures.maps(census)
         return {
             "name": self._name,
-            "counters": {
-                "replication.evicted": total.totals.evicted,
-                "replication.expired": total.totals.expired,
-            },
-            "gauges": {
-                "host.memory_limit_bytes": self._files().settings.limit,
-                "host.processes": self._processes(),
-                "member.count": 1,
-                "replication.bytes": census.bytes,
-                "replication.entries": total.totals.entries,
-                "stores.queued": total.queued,
-            },
-            "maps": {name: counts_of(one) for name, one in census.maps.items()},
+            "counters": counters,
+            "gauges": gauges,
+            "maps": maps,
             "durations": [],
         }
 
@@ -182,17 +172,18 @@ class Reports:
         }
 
     def _view(self) -> ViewReport:
-        total = take_census(self._backend).total
+        total = self._census().total
         return {
             "now": time.time(),
             "cluster": self._host.app,
-            "has_siblings": True,
             "seen_by": self._name,
             "version": sys.modules["cache"].__version__,  # An import would form a circle.
-            "members": [{**self._member(), "holds_data": True, "is_self": True}],
+            "members": [
+                {**self._member(), "holds_data": True, "has_workers": True, "is_self": True}
+            ],
             "store": {
                 "folder": self._folder(),
-                "processes": self._processes(),
+                "processes": self._figures.processes(),
                 "entries": total.totals.entries,
                 "evicted": total.totals.evicted,
                 "expired": total.totals.expired,
@@ -200,9 +191,9 @@ class Reports:
                 "outlasts_processes": self._files().header.times[LIFETIME] > 0,
             },
             "admit": "all",
-            "awaits_approval": False,
+            "refusal": None,
             "member_quorum": 1,
-            "quorum_count": 1,
+            "min_members": 1,
             "replica_quorum": (1, "write_quorum"),
             "table": self._name,
             "partitions": 1,
@@ -213,34 +204,13 @@ class Reports:
         }
 
     def _sample(self) -> SampleReport:
-        census, settings = take_census(self._backend), self._files().settings
-        seconds, counts = self._rates.look(self._backend.now(), census.maps)
-        limits = {name: settings.rules(name).max_bytes for name in counts}
-        stores = self._host.config.stores
         return {
-            "seconds": seconds,
-            "maps": {
-                name: {
-                    **one,
-                    "durations": [empty(), empty()],
-                    "limit": limits[name] if math.isfinite(limits[name]) else None,
-                }
-                for name, one in counts.items()
-            },
-            "hot": [],
-            "slow": [],
+            **self._figures.sample(),
             "name": self._name,
+            "pid": None,
             "uptime": self._uptime(),
             "unfinished": {},
-            "memory": census.bytes,
-            "memory_limit": settings.limit,
-            "is_memory_full": census.pinned > PINNED_SHARE_FULL * settings.limit,
-            "failing_stores": [name for name, one in census.maps.items() if one.is_failing],
-            "full_queues": [
-                name
-                for name, one in census.maps.items()
-                if (store := stores.get(name)) and one.queued >= store.queue_max
-            ],
+            "dropped": 0,
             "groups": {},
         }
 
@@ -265,27 +235,11 @@ class Reports:
     def _explain(self, place: str) -> KeyReport:
         """Describe the key in "<map>:<hex key>", without its value. This counts as no read."""
         name, _, key = place.rpartition(":")
-        at = self._backend.locate(name, bytes.fromhex(key))
-        entry, now = drive(self._backend.run(Get(at, is_use=False)))
-        found: KeyReport = {
+        return {
+            **self._figures.entry(name, bytes.fromhex(key)),
             "partition": 0,
             "epoch": 0,
             "owner": self._name,
             "address": ADDRESS,
             "copies": [],
-            "present": entry is not None,
-            "bytes": None,
-            "version": None,
-            "age": None,
-            "ttl": None,
-            "written_by": None,
-        }
-        if entry is None:
-            return found
-        return {
-            **found,
-            "bytes": len(entry.value),
-            "version": format_version(entry.version),
-            "age": max(0.0, now - entry.version / VERSIONS_PER_SECOND),
-            "ttl": entry.expiry - now if entry.expiry < NUMBER_MAX else None,
         }

@@ -12,9 +12,9 @@ import errno
 import importlib
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
 from cache.asyncio_cleanup import time_limit
@@ -48,17 +48,11 @@ STOP_TIMEOUT: Final = 5.0
 POLL_INTERVAL: Final = 0.002
 
 
-class OpenPort(Protocol):
+class OpenPort(NamedTuple):
     """A port that listens. It releases its inherited sockets in a forked child."""
 
-    @property
-    def address(self) -> str:
-        """The bound address."""
-        ...
-
-    async def close(self) -> None:
-        """Stop listening, and close the connections."""
-        ...
+    address: str
+    close: Callable[[], Awaitable[None]]
 
 
 class Roles:

@@ -20,7 +20,6 @@ from cache.cluster.monitoring.readings import (
     COUNTERS,
     DURATIONS,
     GAUGES,
-    HOST_GAUGES,
     Reading,
     describe,
 )
@@ -33,15 +32,15 @@ PLAIN: Final = sorted(
 )
 ALL: Final = [*BY_MAP.values(), DURATIONS, *PLAIN]
 TOTALS: Final = (
-    *("member.events_dropped", "replication.recent_forgotten", "near.gaps", "near.hits"),
-    *("near.invalidations", "near.misses", "near.overtaken", "near.unverified"),
+    *("member.events_dropped", "replication.evicted", "replication.expired"),
+    *("repair.keys_sent", "router.retries"),
 )
 """The counters that their services keep themselves."""
 
 
 def page() -> str:
     groups: dict[str, list[Reading]] = defaultdict(list)
-    for one in (*BY_TASK.values(), *(describe(one, "gauge") for one in HOST_GAUGES), *ALL):
+    for one in (*BY_TASK.values(), *ALL):
         groups[one.name.partition(".")[0]].append(one)
     lines = [
         PAGE.read_text().partition("-->\n")[0] + "-->",
@@ -83,7 +82,7 @@ def test_the_catalogue_has_exactly_the_counters_of_the_code() -> None:
     files = [one for one in (ROOT / "cache/cluster").rglob("*.py") if one.parent.name != "client"]
     source = "".join(one.read_text() for one in files)
 
-    named = re.findall(r'(?:\.counter|Noted)\(\s*"([\w.]+)"', source)
+    named = re.findall(r'(?:\.counter\(|Noted\(|counts\[)\s*"([\w.]+)"', source)
     computed = re.findall(r'metrics\.counter\(\s*([^"\s][^)]*)\)', source)
 
     assert {'f"packets.dropped.{packet.value}"', "event"} == set(computed)

@@ -117,6 +117,7 @@ class ClusterBackend(ABC):
         self.tally = Tally()
         self.routes: Routes | None = None
         self.is_closed = False
+        self.retries = 0
         self._parts: Parts | None = None
         self._marks: dict[At, int] = {}
         self._begin_anew()
@@ -172,6 +173,7 @@ class ClusterBackend(ABC):
         routes, waited = self.routes, self.monotonic() - began_at
         if waited >= self.timeout:
             return False
+        self.retries += 1
         await self._find_routes(lines, hint, began_at + self.timeout)
         if self.routes is routes:
             await self._wait_for_routes(min(PAUSE_MIN + waited / 4, PAUSE_MAX))

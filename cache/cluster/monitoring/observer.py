@@ -18,7 +18,6 @@ from cache.cluster.monitoring import views
 from cache.cluster.monitoring.prometheus import exposition
 from cache.cluster.monitoring.report_types import (
     STEP,
-    DroppedReport,
     EventReport,
     KeyReport,
     MetricsReport,
@@ -31,7 +30,6 @@ from cache.cluster.monitoring.report_types import (
 )
 from cache.cluster.monitoring.shared_read import SharedRead
 from cache.cluster.monitoring.view_types import (
-    EventRow,
     ExplainedKey,
     GroupRow,
     MapRow,
@@ -94,7 +92,7 @@ class Observer:
         picture = await self.picture()
         return views.partitions(picture, await self._report(picture.seed, "table", TableReport))
 
-    async def events(self) -> list[EventRow]:
+    async def events(self) -> list[EventReport]:
         """Return the events that the oldest member has seen, newest first, with causes and consequences."""
         return (await self.picture()).events
 
@@ -153,19 +151,10 @@ class Observer:
             f" {found['partition']}), but neither it nor a backup responds"
         )
 
-    async def metrics(self, http_bind: str = "") -> str:
-        """Return the text for Prometheus: of all members, or of those that share the seed's `http_bind`."""
-        members = (await self.view())["members"]
-        if http_bind and self.seed not in self._seeds():
-            raise UnavailableError("the member has left the cluster")
-        own = [one for one in members if one["is_self"]]
-        if http_bind.endswith(":0"):
-            members = own
-        elif http_bind:
-            members = [one for one in members if _place(one) in map(_place, own)]
-        # A member with another `http_bind` returns None, and is omitted like any invalid report.
-        what = f"metrics:{http_bind}"
-        reports, _ = await self._query_all(_addresses(members, self.seed), what, MetricsReport)
+    async def metrics(self) -> str:
+        """Return the readings of all members that respond, as text for Prometheus."""
+        addresses = _addresses((await self.view())["members"], self.seed)
+        reports, _ = await self._query_all(addresses, "metrics", MetricsReport)
         return exposition(reports.values())
 
     async def picture(self) -> Picture:
@@ -203,20 +192,14 @@ class Observer:
         if witness and not histories and not bad_history:
             # It counts as unresponsive, because its history may show a loss.
             del samples[witness[0]]
-        responding = {member: addresses[member] for member in samples}
-        history = list(chain(*histories.values()))
-        has_healed = any(event["kind"] == "healed" for event in history)
-        dropped, bad_dropped = await self._query_all(
-            responding if has_healed else {}, "dropped", list[DroppedReport]
-        )
         self._known = [one["address"] for one in view["members"]]
         return Picture(
             view=view,
             seed=seed,
-            addresses=responding,
+            addresses={member: addresses[member] for member in samples},
             samples=samples,
-            unreadable=unreadable | bad_history | bad_dropped,
-            events=views.events(history, chain(*dropped.values())),
+            unreadable=unreadable | bad_history,
+            events=list(chain(*histories.values())),
         )
 
     async def _query_trends(self) -> list[TrendStep]:
@@ -262,8 +245,3 @@ def _keys_written_as(text: str) -> Iterator[int | bytes]:
 
 def _without_query(read: Callable[[], Awaitable[object]]) -> Callable[[object], Awaitable[object]]:
     return lambda _: read()
-
-
-def _place(member: ViewedMember) -> tuple[str | None, str]:
-    """Return the host and the IP address, which the members behind one HTTP port share."""
-    return member["host"], member["address"].rpartition(":")[0]

@@ -1,8 +1,4 @@
-"""The reports that members send to an `Observer`, and their validation. Pure.
-
-Members of different releases exchange them. `validated` drops unknown fields, so a release may add a field,
-but must declare it `NotRequired`.
-"""
+"""The reports that members send to an `Observer`, and their validation. Pure."""
 
 from __future__ import annotations
 
@@ -20,11 +16,11 @@ R = TypeVar("R")
 NUMBER_MAX: Final = 2**63 - 1
 """The limit of all numbers. It excludes infinity and NaN, which JSON lacks, and keeps sums finite."""
 
-DROPPED_MAX: Final = 100
-"""Number of dropped writes that a member remembers. The oldest is discarded first."""
+RECENT: Final = 600.0
+"""Seconds for which a dead member, a loss or a healed split stays in the overview."""
 
 STEP: Final = 5
-"""Seconds between two samples of the counts. Members take them at the same multiples of their wall time."""
+"""Seconds between two samples of the counts. All members number their steps alike."""
 
 STEPS: Final = 120
 """Number of steps that are remembered."""
@@ -78,6 +74,7 @@ class ViewedMember(ListedMember):
     """A live member in a `ViewReport`."""
 
     holds_data: bool
+    has_workers: bool
     is_self: bool
 
 
@@ -101,9 +98,6 @@ class ViewReport(TypedDict):
 
     now: Seconds
     cluster: str
-    has_siblings: bool
-    expects_other_hosts: NotRequired[bool]
-    """Whether `peers` has a DNS name, or an IP address without a live member."""
     seen_by: str
     version: str
     members: Annotated[list[ViewedMember], Meta(min_length=1)]
@@ -111,10 +105,10 @@ class ViewReport(TypedDict):
     store: NotRequired[StoreReport]
     """Only a host without `peers` has this. It is then the only member, and has one partition."""
     admit: str
-    awaits_approval: bool
+    refusal: str | None
+    """Why the member rejects every call."""
     member_quorum: Count
-    quorum_count: Count
-    min_members: NotRequired[Count]
+    min_members: Count
     replica_quorum: tuple[Count, str]
     """The higher one of `read_quorum` and `write_quorum`, and its name."""
     table: str
@@ -135,20 +129,24 @@ class TableReport(TypedDict):
     """The epoch, the holders and the joining members of each partition."""
 
 
-class KeyReport(TypedDict):
-    """`inspect("explain:…")`. The fields after `present` are None for an absent key."""
+class EntryFacts(TypedDict):
+    """An entry without its value. The fields after `present` are None for an absent key."""
+
+    present: bool
+    bytes: Count | None
+    version: str | None
+    age: Seconds | None
+    ttl: Seconds | None
+
+
+class KeyReport(EntryFacts):
+    """`inspect("explain:…")`."""
 
     partition: Count
     epoch: Count
     owner: str | None
     address: Address | None
     copies: list[str]
-    present: bool
-    bytes: Count | None
-    version: str | None
-    age: Seconds | None
-    ttl: Seconds | None
-    written_by: str | None
 
 
 # -- measurements --------------------------------------------------------------------------------
@@ -162,24 +160,12 @@ class MapCounts(TypedDict):
     sets: Count
     deletes: Count
     evicted: Count
-    asked: Count
-    client_reads: Count
-    client_writes: Count
     entries: Count
     memory: Count
+    limit: Annotated[float, Meta(ge=0, le=NUMBER_MAX)] | None
 
 
-MapField = Literal[
-    "hits",
-    "misses",
-    "sets",
-    "deletes",
-    "evicted",
-    "client_reads",
-    "client_writes",
-    "entries",
-    "memory",
-]
+MapField = Literal["hits", "misses", "sets", "deletes", "evicted", "entries", "memory"]
 """The fields of `MapCounts` that are read by name."""
 
 
@@ -187,8 +173,7 @@ class MapSample(MapCounts):
     """One map in `Measurements`."""
 
     durations: Annotated[list[Histogram], Meta(min_length=2, max_length=2)]
-    """The histograms of reads and of writes."""
-    limit: Annotated[float, Meta(ge=0, le=NUMBER_MAX)] | None
+    """The histograms of reads and of writes that the member has served as the owner."""
 
 
 class Measurements(TypedDict):
@@ -218,43 +203,44 @@ class GroupReport(TypedDict):
     shared_log: str
 
 
-class SampleReport(Measurements):
+class StoreSample(Measurements):
+    """The present state of one store."""
+
+    memory: Count
+    memory_limit: Count
+    is_memory_full: bool
+    failing_stores: list[str]
+    full_queues: list[str]
+    """The names of maps, like `failing_stores`."""
+
+
+class SampleReport(StoreSample):
     """`inspect("sample")`: the present state of one member."""
 
     name: str
-    pid: NotRequired[Count | None]
+    pid: Count | None
     uptime: Seconds
     unfinished: dict[str, Count]
     """The counts of `NodeStats` that keep the member from being settled."""
-    memory: Count
-    memory_limit: Count | None
-    is_memory_full: NotRequired[bool]
-    is_clock_wrong: NotRequired[bool]
-    missing_dump_seconds: NotRequired[Seconds]
-    failing_stores: NotRequired[list[str]]
-    full_queues: NotRequired[list[str]]
-    """The names of maps, like `failing_stores`."""
+    dropped: Count
+    """The keys that it has recently dropped, because both sides of a split wrote them."""
     groups: dict[str, GroupReport]
 
 
-TrendStep = tuple[Count, Histogram, dict[str, Count]]
-"""A row of `inspect("trends")`: the number of a step, the durations of its calls, and its reads by map."""
+TrendStep = tuple[Count, Histogram, dict[str, tuple[Count, Count]]]
+"""A row of `inspect("trends")`: the number of a step, the durations of its calls, and by map the reads that
+the member has made and that it has served."""
 
 
-class MeterTotals(TypedDict):
-    """The calls that a member has counted since its start."""
-
-    maps: dict[str, MapCounts]
-    durations: list[tuple[str, str, Histogram, Seconds]]
-    """Map, "read" or "write", histogram, and the sum of the durations."""
-
-
-class MetricsReport(MeterTotals):
+class MetricsReport(TypedDict):
     """`inspect("metrics")`: all readings of one member."""
 
     name: str
     counters: dict[str, float]
     gauges: dict[str, float]
+    maps: dict[str, MapCounts]
+    durations: list[tuple[str, str, Histogram, Seconds]]
+    """Map, "read" or "write", histogram, and the sum of the durations."""
 
 
 # -- events --------------------------------------------------------------------------------------
@@ -271,35 +257,12 @@ class EventText(TypedDict):
     then: list[str]
 
 
-class EventMember(MemberIdentity):
-    """A member that an event concerns."""
-
-    pid: NotRequired[Count | None]
-
-
 class EventReport(EventText):
     """A row of `inspect("history")`. `history.py` explains the fields."""
 
     id: int
-    members: list[EventMember]
+    members: list[MemberIdentity]
     partitions: list[Count]
     owned: Count
     copies: Count
     ended_at: Seconds | None
-
-
-class WriteConflict(TypedDict):
-    """Two writes to one key from the two sides of a split."""
-
-    at: Seconds
-    map: str
-    lost_at: Seconds
-    lost_by: str
-    kept_at: Seconds
-    kept_by: str
-
-
-class DroppedReport(WriteConflict):
-    """A row of `inspect("dropped")`."""
-
-    key: bytes

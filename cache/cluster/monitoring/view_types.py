@@ -6,15 +6,13 @@ unknown. docs/dashboard.md describes the fields.
 
 from __future__ import annotations
 
-from typing import Literal, NotRequired, TypedDict
+from typing import Literal, TypedDict
 
 from cache.cluster.monitoring.histogram import Percentiles
 from cache.cluster.monitoring.report_types import (
-    EventReport,
     KeyReport,
     MemberIdentity,
     StoreReport,
-    WriteConflict,
 )
 
 Level = Literal["act", "look", "wait", "note"]
@@ -28,15 +26,13 @@ class Problem(TypedDict):
     title: str
     detail: str
     todo: str
-    event: NotRequired[int]
-    """The id of the event that has the details."""
 
 
 class MemberRow(MemberIdentity, Percentiles):
     """A live member, or one that died recently. The figures of a dead one are None."""
 
     pid: int | None
-    """The process id on its host. An unresponsive or dead member has one only if `cache.open` started it."""
+    """The process id on its host, if the member responds."""
     state: str
     """One of alive, suspect, joining, leaving and dead."""
     why: str | None
@@ -101,18 +97,6 @@ class PartitionHolders(TypedDict):
     members: list[str]
     holders: list[list[int]]
     lost: list[int]
-
-
-class DroppedRow(WriteConflict):
-    """A write that a healed split has dropped."""
-
-    key: str
-
-
-class EventRow(EventReport):
-    """An event of the cluster. Only a healed split has `dropped`."""
-
-    dropped: NotRequired[list[DroppedRow]]
 
 
 class MapRow(Percentiles):

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_low
-from typing import Final, cast, get_args
+from typing import Final, get_args
 
-from cache.cluster.ids import PROCESS_TAG, VISITOR_TAG, Address, tagged_hostname, tagged_pid
-from cache.cluster.membership.standing import Standing
+from cache.cluster.ids import PROCESS_TAG, Address
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.report_types import (
-    DROPPED_MAX,
-    DroppedReport,
+    RECENT,
     EventReport,
     GroupReport,
-    MapField,
     MapSample,
     MemberIdentity,
     SampleReport,
@@ -27,8 +24,6 @@ from cache.cluster.monitoring.report_types import (
     ViewReport,
 )
 from cache.cluster.monitoring.view_types import (
-    DroppedRow,
-    EventRow,
     GroupRow,
     HotKey,
     Level,
@@ -48,9 +43,6 @@ from cache.cluster.raft.directory import replica_member
 from cache.cluster.raft.status import NOT_CREATED
 from cache.codec import decode_key
 from cache.errors import CodecError
-
-RECENT: Final = 600.0
-"""Seconds for which a dead member, a loss or a healed split stays in the overview."""
 
 SLOW_P99: Final = 0.01
 SLOW_FACTOR: Final = 5
@@ -82,7 +74,7 @@ class Picture:
     """The valid samples, by id."""
     unreadable: Mapping[str, str]
     """The error of each member that responded, but not with a valid report, by id."""
-    events: list[EventRow]
+    events: list[EventReport]
 
 
 def overview(picture: Picture) -> Overview:
@@ -125,7 +117,7 @@ def members(picture: Picture) -> list[MemberRow]:
     slow = _slower_than_others(picture)
     rows = [_live_row(picture, one, slow.get(one["id"])) for one in picture.view["members"]]
     rows += [
-        _bare_row(member, "dead", event["because"], pid=member.get("pid"))
+        _bare_row(member, "dead", event["because"])
         for event in _recent(picture, "died")
         for member in event["members"]
         if event["copies"] and not _is_replaced(picture, member, event)
@@ -149,7 +141,7 @@ def _slower_than_others(picture: Picture) -> dict[str, str]:
     return found
 
 
-def _is_replaced(picture: Picture, dead: MemberIdentity, death: EventRow) -> bool:
+def _is_replaced(picture: Picture, dead: MemberIdentity, death: EventReport) -> bool:
     """Return whether a dead member came back, or a later one with data has started on its host."""
     live, since = picture.view["members"], picture.view["now"] - death["at"]
     stops = [event for event in _recent(picture, "left") if event["id"] > death["id"]]
@@ -162,13 +154,13 @@ def _is_replaced(picture: Picture, dead: MemberIdentity, death: EventRow) -> boo
     return any(sample["uptime"] < since for sample in samples)
 
 
-def _bare_row(member: MemberIdentity, state: str, why: str | None, *, pid: int | None) -> MemberRow:
+def _bare_row(member: MemberIdentity, state: str, why: str | None) -> MemberRow:
     return {
         "name": member["name"],
         "address": member["address"],
         "zone": member["zone"],
         "host": member["host"],
-        "pid": pid,
+        "pid": None,
         "state": state,
         "why": why,
         "coordinator": None,
@@ -191,7 +183,7 @@ def _live_row(picture: Picture, member: ViewedMember, why_slow: str | None) -> M
     if member["lag"] > SLOW_STALL:
         why_slow = f"Its event loop stalled for {span(member['lag'])}."
     row: MemberRow = {
-        **_bare_row(member, state, why or why_slow, pid=tagged_pid(member["tags"])),
+        **_bare_row(member, state, why or why_slow),
         "coordinator": member["is_coordinator"],
         "holds_data": member["holds_data"],
         "owned": member["owned"],
@@ -205,7 +197,7 @@ def _live_row(picture: Picture, member: ViewedMember, why_slow: str | None) -> M
     return {
         **row,
         **percentiles(durations),
-        "pid": sample.get("pid", row["pid"]),
+        "pid": sample["pid"],
         "memory": sample["memory"],
         "memory_limit": sample["memory_limit"],
         "uptime": sample["uptime"],
@@ -234,7 +226,7 @@ def _unreadable(picture: Picture) -> str:
     )
 
 
-def _recent(picture: Picture, kind: str) -> list[EventRow]:
+def _recent(picture: Picture, kind: str) -> list[EventReport]:
     since = picture.view["now"] - RECENT
     return [one for one in picture.events if one["kind"] == kind and one["at"] > since]
 
@@ -243,29 +235,19 @@ def _lost(picture: Picture) -> list[int]:
     return sorted({one for event in _recent(picture, "lost") for one in event["partitions"]})
 
 
-def _standing(view: ViewReport) -> Standing:
-    return Standing(
-        quorum_count=view["quorum_count"],
-        member_quorum=view["member_quorum"],
-        awaits_approval=view["awaits_approval"],
-    )
-
-
 def _holder_count(view: ViewReport) -> int:
     return sum(one["holds_data"] for one in view["members"])
 
 
 def _can_repair(view: ViewReport) -> bool:
     """Return whether missing replicas are replaced without an operator."""
-    return _standing(view).has_quorum and _holder_count(view) > 0
+    return not view["refusal"] and _holder_count(view) > 0
 
 
 def _serves_after_leaves(view: ViewReport) -> bool:
     """Return whether the members that are not leaving meet all quorums."""
-    staying = [one for one in view["members"] if not one["leaving"]]
-    voices = sum(VISITOR_TAG not in one["tags"] for one in staying)
-    holders = sum(one["holds_data"] for one in staying)
-    return voices >= view["member_quorum"] and holders >= view["replica_quorum"][0]
+    staying = sum(one["holds_data"] and not one["leaving"] for one in view["members"])
+    return staying >= max(view["member_quorum"], view["replica_quorum"][0])
 
 
 def _table_text(picture: Picture) -> str:
@@ -284,27 +266,23 @@ def _outages(picture: Picture) -> Iterator[Problem]:
         detail = "Only members with data=False run, so every call of a map fails."
         yield _problem("act", "No member holds data.", detail, "Start a member with data.")
     holders = many(holder_count, "member holds", "members hold")
-    if view["awaits_approval"]:
-        title, todo = f"{view['seen_by']} waits for approval.", "Run `cache approve` at a member."
-        yield _problem("act", title, "It has found a cluster, and rejects every call.", todo)
-    elif not _standing(view).has_quorum:
-        here = many(view["quorum_count"], "is", "are")
-        detail = f"{here} here, and member_quorum is {view['member_quorum']}."
+    if refusal := view["refusal"]:
+        detail = f"{view['seen_by']} rejects every call: {refusal}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
     elif 0 < holder_count < needed:
         detail = f"{holders} data, and {setting} is {needed}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
-    elif 0 < holder_count < (wanted := view.get("min_members", 1)):
+    elif 0 < holder_count < (wanted := view["min_members"]):
         detail = (
             f"{holders} data, and min_members is {wanted}. Calls work, but `cache ready` fails."
         )
         yield _problem("act", "Too few members to be ready.", detail, "Start the missing ones.")
     samples = picture.samples.values()
-    if names := listed([one["name"] for one in samples if one.get("is_memory_full")]):
+    if names := listed([one["name"] for one in samples if one["is_memory_full"]]):
         detail = "Eviction frees too little, so writes that need more memory fail."
         todo = "Delete entries, add members, or raise limits.memory_bytes_max."
         yield _problem("act", f"The memory of {names} is full.", detail, todo)
-    if names := listed(sorted({name for one in samples for name in one.get("full_queues", ())})):
+    if names := listed(sorted({name for one in samples for name in one["full_queues"]})):
         title, todo = f"The write-behind queue of {names} is full.", "Check the database."
         yield _problem("act", title, "Writes fail until the store has caught up.", todo)
     yield from _outages_of_groups(picture)
@@ -358,30 +336,20 @@ def _problems(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
         because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
-        detail = f"{because} Their keys are gone, or as old as a dump, unless that is a split."
+        detail = f"{because} Their keys are gone."
         todo = "Load them again. A higher replica_count or write_quorum makes it rarer."
         yield _problem("act", title, detail, todo)
-    if seconds := max((one.get("missing_dump_seconds", 0.0) for one in samples), default=0.0):
-        detail = "Its entries are absent. Its counters fail, or restart if their ttl is short."
-        todo = f"Start all hosts now. The dump becomes invalid in {span(seconds)} at the latest."
-        yield _problem("act", "The dump of a stopped host is missing.", detail, todo)
     if halted := _halted(picture):
         title = f"The log for locks has stopped on {listed(list(halted))}."
         todo = "Remove the cause that the member has logged, and restart it."
         yield _problem("look", title, f"The reason: {next(iter(halted.values()))}.", todo)
-    if names := listed(sorted({name for one in samples for name in one.get("failing_stores", ())})):
-        detail = "Its latest calls on a member failed. This notice ends when one succeeds there."
+    if names := listed(sorted({name for one in samples for name in one["failing_stores"]})):
+        detail = "Queued writes have failed. This notice ends when the database has taken them."
         yield _problem("look", f"The store of {names} fails.", detail, "Check the database.")
-    if names := listed([one["name"] for one in samples if one.get("is_clock_wrong")]):
-        detail = "Maps use the cluster's time. Durable work may wait until most hosts agree."
-        todo = "Repair the host's time service. With only two hosts, the other clock may be the wrong one."
-        yield _problem("look", f"The clock of {names} is wrong.", detail, todo)
-    for event in _recent(picture, "healed")[:1]:
-        if count := len(event["dropped"]):
-            bound = "at least " if count >= DROPPED_MAX else ""
-            title = f"A split healed, and dropped {bound}{many(count, 'older write')}."
-            detail = f"{event['because']} Where both sides wrote a key, the later write stays."
-            yield {**_problem("look", title, detail, "See which ones"), "event": event["id"]}
+    if count := sum(one["dropped"] for one in samples):
+        title = f"A split healed, and dropped {many(count, 'key')}."
+        detail = "Both sides may have written them, so the next read misses."
+        yield _problem("look", title, detail, "Find out why the network was split.")
     if names := _unreadable(picture):
         detail = f"The figures are incomplete ({next(iter(picture.unreadable.values()))})."
         todo = "Run the same release on all members, and here."
@@ -432,29 +400,6 @@ def _problems_of_members(
         yield _problem("note", "Yes, but it is alone.", detail, "Start a second one.")
 
 
-def _restarted_together(view: ViewReport) -> list[list[ViewedMember]]:
-    """Return the sets of members that one restart stops, for each restart that moves data.
-
-    An application restarts with all its workers on one machine or in one container. If only one such host
-    holds data and no other is expected, its server replaces the workers one by one.
-    """
-    by_host: dict[object, list[ViewedMember]] = {}
-    for one in view["members"]:
-        hostname = tagged_hostname(one["tags"])
-        by_host.setdefault((one["host"], hostname) if hostname else one["id"], []).append(one)
-    hosts = [host for host in by_host.values() if any(one["holds_data"] for one in host)]
-    if len(hosts) > 1 or view.get("expects_other_hosts"):
-        return hosts
-    return [[one] for one in view["members"] if one["holds_data"]]
-
-
-def _voters_stopped(group: GroupRow, stops: list[list[ViewedMember]]) -> int:
-    """Return the most voters of a group that one restart stops. Any single voter may restart, too."""
-    running = {one["member"] for one in group["voters"] if one["state"] != "gone"}
-    counts = [sum(one["name"] in running for one in stop) for stop in stops]
-    return max([1, *counts]) if group["voters"] else 0
-
-
 def _restart_host(view: ViewReport) -> RestartAdvice:
     why = "The entries stay in the store, however the processes stop."
     if not view["store"]["outlasts_processes"]:
@@ -470,14 +415,8 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     live = [row for row in rows if row["state"] != "dead"]
     holders = [row for row in live if row["holds_data"]]
     why, (needed, setting) = None, picture.view["replica_quorum"]
-    # A script may restart the hosts in its own order, so the largest one decides.
-    stops = _restarted_together(picture.view)
-    tight = [one["name"] for one in groups(picture) if one["spare"] < _voters_stopped(one, stops)]
-    voices = max((sum(VISITOR_TAG not in one["tags"] for one in stop) for stop in stops), default=1)
-    staying = len(holders) - max(
-        (sum(one["holds_data"] for one in stop) for stop in stops), default=0
-    )
-    fewer = f"With one {'host' if any(len(stop) > 1 for stop in stops) else 'member'} fewer"
+    tight = [one["name"] for one in groups(picture) if one["voters"] and one["spare"] < 1]
+    staying, fewer = max(0, len(holders) - 1), "With one member fewer"
     if not staying:
         why = "Nobody could take over its data."
     elif _lost(picture) and len(live) < len(rows):
@@ -491,7 +430,7 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     elif moving := [one for one in picture.samples.values() if one["unfinished"]]:
         counts = ", ".join(f"{name}={count}" for name, count in moving[0]["unfinished"].items())
         why = f"Wait until no partition moves. {moving[0]['name']} reports {counts}."
-    elif not _standing(picture.view).can_spare(voices):
+    elif staying < picture.view["member_quorum"]:
         why = f"{fewer}, the cluster would be below its member_quorum."
     elif staying < needed:
         why = f"{fewer}, the cluster would be below its {setting}."
@@ -507,18 +446,13 @@ def _restart(picture: Picture, rows: list[MemberRow], outages: list[Problem]) ->
     wanted = picture.view["wanted"]
     growth = len(holders) / max(staying, wanted) if len(holders) > wanted else 0
     if any((row["memory"] or 0) * growth > (row["memory_limit"] or math.inf) for row in holders):
-        why = "The others take over, but may reach their memory limit and evict; see defer_backups."
+        why = "The others take over, but may reach their memory limit and evict."
     if picture.view["cluster"] != "cache":
         command += f" --cluster-name {picture.view['cluster']}"
-    # A drain stops only the member. The application around it would stay up and fail every request.
-    is_embedded = picture.view["has_siblings"] or any(
-        one["address"] == chosen["address"] and PROCESS_TAG in one["tags"]
-        for one in picture.view["members"]
-    )
-    if picture.view["has_siblings"]:
-        why += " Let your server replace its workers one by one."
-    elif is_embedded:
-        why += " Restart the application that contains it."
+    # A drain stops only the member. The application around it would stay up without it.
+    member = next(one for one in picture.view["members"] if one["address"] == chosen["address"])
+    if is_embedded := member["has_workers"] or PROCESS_TAG in member["tags"]:
+        why += " Restart its host, or the application that runs it."
     return {
         "safe": True,
         "next": chosen["name"],
@@ -539,72 +473,52 @@ def partitions(picture: Picture, table: TableReport) -> PartitionHolders:
     }
 
 
-def events(history: list[EventReport], dropped: Iterable[DroppedReport]) -> list[EventRow]:
-    """Return a member's history, newest first. Each healed split gets the writes that it dropped."""
-    # Several holders may report one write.
-    distinct = {(write["map"], write["key"], write["lost_at"]): write for write in dropped}
-    rest = sorted(distinct.values(), key=lambda write: write["at"])
-    found: list[EventRow] = []
-    for event in history:
-        if event["kind"] != "healed":
-            found.append(cast(EventRow, event))  # A validated event has no other `dropped`.
-            continue
-        # Another member may have begun to merge shortly before this one noticed.
-        own = [_dropped_row(write) for write in rest if write["at"] > event["at"] - 5]
-        rest = rest[: len(rest) - len(own)]
-        found.append({**event, "dropped": own})
-    return found
-
-
-def _dropped_row(write: DroppedReport) -> DroppedRow:
-    return DroppedRow(
-        at=write["at"],
-        map=write["map"],
-        key=key_text(write["key"]),
-        lost_at=write["lost_at"],
-        lost_by=write["lost_by"],
-        kept_at=write["kept_at"],
-        kept_by=write["kept_by"],
-    )
-
-
 def maps(picture: Picture, trends: Sequence[TrendStep], step: float) -> list[MapRow]:
     """Return the figures of each map for the whole cluster. `trends` has the steps of all members."""
     samples = picture.samples.values()
+    names = sorted({name for sample in samples for name in sample["maps"]})
+    return [_map_row(name, samples, _trend(name, trends, step)) for name in names]
+
+
+def _map_row(name: str, samples: Collection[SampleReport], trend: list[float]) -> MapRow:
+    """Members count the calls that they make, and those that they serve. Each count misses some."""
+    parts = [one["maps"][name] for one in samples if name in one["maps"]]
+    spans = [max(one["seconds"], SECONDS_MIN) for one in samples if name in one["maps"]]
     is_measured = all(one["seconds"] >= SECONDS_MIN for one in samples)
-    numbers = sorted({one[0] for one in trends})
-    found: list[MapRow] = []
-    for name in sorted({name for sample in samples for name in sample["maps"]}):
-        parts = [(one["maps"][name], one["seconds"]) for one in samples if name in one["maps"]]
 
-        def rate(*counts: MapField, parts: list[tuple[MapSample, float]] = parts) -> float | None:
-            rates = (part[count] / seconds for part, seconds in parts for count in counts)
-            return sum(rates) if is_measured else None
+    def rate(count: Callable[[MapSample], int]) -> float:
+        return sum(count(part) / seconds for part, seconds in zip(parts, spans, strict=True))
 
-        reads, hits = rate("hits", "misses"), rate("hits")
-        by_step = Counter[int]()
-        for number, _, reads_by_map in trends:
-            by_step[number] += reads_by_map.get(name, 0)
-        # Four steps make one point, so that ten minutes have 30.
-        points = [numbers[max(0, end - 4) : end] for end in range(len(numbers), 0, -4)][::-1]
-        found.append(
-            {
-                "name": name,
-                "entries": sum(part["entries"] for part, _ in parts),
-                "memory": sum(part["memory"] for part, _ in parts),
-                "memory_limit": sum(part["limit"] or 0 for part, _ in parts if part["memory"])
-                or None,
-                "hits": hits / reads if reads and hits is not None else None,
-                "reads": rate("hits", "misses", "client_reads"),
-                "writes": rate("sets", "deletes", "client_writes"),
-                "evicted": rate("evicted"),
-                **percentiles(add_up(one for part, _ in parts for one in part["durations"])),
-                "trend": [
-                    sum(by_step[one] for one in point) / len(point) / step for point in points
-                ],
-            }
-        )
-    return found
+    made = rate(lambda one: one["hits"] + one["misses"])
+    reads = max(made, rate(lambda one: sum(one["durations"][0])))
+    writes = max(
+        rate(lambda one: one["sets"] + one["deletes"]), rate(lambda one: sum(one["durations"][1]))
+    )
+    return {
+        "name": name,
+        "entries": sum(part["entries"] for part in parts),
+        "memory": sum(part["memory"] for part in parts),
+        "memory_limit": sum(part["limit"] or 0 for part in parts if part["memory"]) or None,
+        "hits": rate(lambda one: one["hits"]) / made if made and is_measured else None,
+        "reads": reads if is_measured else None,
+        "writes": writes if is_measured else None,
+        "evicted": rate(lambda one: one["evicted"]) if is_measured else None,
+        **percentiles(add_up(one for part in parts for one in part["durations"])),
+        "trend": trend,
+    }
+
+
+def _trend(name: str, trends: Sequence[TrendStep], step: float) -> list[float]:
+    """Return a map's reads per second. Four steps make one point, so that ten minutes have 30."""
+    made, served = Counter[int](), Counter[int]()
+    for number, _, reads in trends:
+        made[number] += reads.get(name, (0, 0))[0]
+        served[number] += reads.get(name, (0, 0))[1]
+    numbers = sorted(made)
+    points = [numbers[max(0, end - 4) : end] for end in range(len(numbers), 0, -4)][::-1]
+    return [
+        sum(max(made[one], served[one]) for one in point) / len(point) / step for point in points
+    ]
 
 
 def traffic(trends: Sequence[TrendStep], step: float) -> TrafficSeries:
@@ -625,13 +539,15 @@ def keys(picture: Picture) -> NotableKeys:
     """Return the keys whose owners receive most reads, and those with the longest calls."""
     samples = [one for one in picture.samples.values() if one["seconds"] >= SECONDS_MIN]
     rates: dict[tuple[str, bytes], float] = {}
-    for sample in samples:  # Each sibling reports its own reads of shared memory.
+    for sample in samples:
         for name, key, count in sample["hot"]:
             rates[name, key] = rates.get((name, key), 0.0) + count / sample["seconds"]
     hot: list[HotKey] = []
     for (name, key), reads in rates.items():
         total = sum(
-            one["maps"][name]["asked"] / one["seconds"] for one in samples if name in one["maps"]
+            sum(one["maps"][name]["durations"][0]) / one["seconds"]
+            for one in samples
+            if name in one["maps"]
         )
         share = min(1.0, reads / total) if total else None
         hot.append({"map": name, "key": key_text(key), "reads": reads, "share": share})

@@ -139,6 +139,7 @@ class Feed:
                 link.is_whole = missing is None
                 link.missing = self._replicas.marks(lead.partition) if missing is None else missing
             changes = self._replicas.export(link.missing, room, self._piece_bytes)
+            self._replicas.copied += len(changes)
             past = None if link.missing else lead.history.export()
             self._queue.append((link, Copy(lead.partition, link.is_whole, changes, past)))
             if past is None:

@@ -58,6 +58,8 @@ class Replicas:
         self.shelf = shelf
         self.store = shelf.store
         self.held: dict[int, Replica] = {}
+        self.copied = 0
+        """The rows that were sent to replicas that catch up."""
         self.on_upkeep: Callable[[], None] = lambda: None
         """Called when the store has evicted entries beside an operation that was no caller's."""
 

@@ -1,7 +1,7 @@
-"""The owner's side of transactions and scripts: an entry processor that runs commands on several keys.
+"""Transactions and scripts as an entry processor, which runs commands on several keys of one slot.
 
-The ordinary handlers run on a `Draft`, whose methods never wait, so nothing happens between two commands.
-The owner commits all changes together with the replies. A retry therefore gets the replies of the first run.
+The ordinary handlers run on a `Draft`, whose methods never wait. Its changes take effect together if no key
+has changed meanwhile. Otherwise the commands run again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cache.errors import CodecError
 from cache.features.processors import MutableEntry
 from cache.keys import K, Key, Ttl
 
-# ruff: noqa: D102  (`DistributedMap` documents the methods of `Draft`)
+# ruff: noqa: D102  (`SharedMap` documents the methods of `Draft`)
 
 RUN: Final = "cache.resp.run"
 ONE_DATABASE: Final = "ERR a transaction has one database; send COPY with DB outside MULTI"
@@ -174,4 +174,4 @@ def unpack(packed: Reply | str) -> Reply:
 
 
 RESP_PROCESSORS: Final[Mapping[str, Callable[..., object]]] = {**PROCESSORS, RUN: run}
-"""All processors of the Redis port. Every member registers them."""
+"""All processors of the Redis port."""

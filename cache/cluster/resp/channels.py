@@ -7,15 +7,15 @@ valid UTF-8.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Final, Protocol
 
-from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Push, encode
+from cache.cluster.resp.topics import Topics
 from cache.cluster.resp.values import as_text
 from cache.codec import decode_value, encode_value
-from cache.features.topics.plain import NAME_MAX
+from cache.features.topics.plain import NAME_MAX, TopicCounts
 
 MEMBER_SUBSCRIPTIONS_MAX: Final = 32_768
 """Maximum subscriptions of all clients. It bounds their memory."""
@@ -33,44 +33,6 @@ class Subscriber(Protocol):
     patterns: dict[bytes, Listening]
     protocol: int
     push: Callable[[bytes], None]
-
-
-class SubscriberCounts(Protocol):
-    """Subscribers in the whole cluster."""
-
-    @property
-    def topics(self) -> Mapping[str, int]:
-        """Subscribers per topic, excluding pattern subscribers."""
-        ...
-
-    @property
-    def patterns(self) -> Mapping[str, int]:
-        """Subscribers per pattern."""
-        ...
-
-
-class Topics(Protocol):
-    """The topics of a cluster or of a host, as channels use them."""
-
-    def add(self, subscription: Listening) -> Awaitable[None]:
-        """Start delivering to `subscription`; return once the responding members know of it."""
-        ...
-
-    def remove(self, subscription: Listening) -> None:
-        """Stop delivering to `subscription`."""
-        ...
-
-    def publish(self, topic: str, value: bytes) -> int | Awaitable[int]:
-        """Send a value to the topic's subscribers; return their number."""
-        ...
-
-    def steps(self, subscriber_count: int, size_bytes: int) -> int:
-        """Estimate the work of one message, in steps of `Turns`."""
-        ...
-
-    def counts(self) -> SubscriberCounts:
-        """Return the cluster's subscriber counts."""
-        ...
 
 
 class Listening:
@@ -163,24 +125,13 @@ class Channels:
             for name in list(held):
                 self._end(held, name)
 
-    def publish(self, channel: bytes, payload: bytes) -> int | Awaitable[int]:
+    def publish(self, channel: bytes, payload: bytes) -> Awaitable[int]:
         """Send a message to the cluster's subscribers; return the number of matching subscriptions."""
         return self._topics.publish(to_topic(channel), encode_value(payload))
 
-    def names(self, pattern: bytes = b"*") -> list[bytes]:
-        """Return the matching channels that have subscribers, excluding pattern subscribers."""
-        matches = matcher(pattern)
-        names = (to_channel(topic) for topic in self._topics.counts().topics)
-        return [name for name in names if matches(name)]
-
-    def count(self, channel: bytes) -> int:
-        """Return the number of a channel's subscribers, excluding pattern subscribers."""
-        return self._topics.counts().topics.get(to_topic(channel), 0)
-
-    @property
-    def pattern_count(self) -> int:
-        """Number of patterns that have subscribers in the cluster."""
-        return len(self._topics.counts().patterns)
+    async def counts(self) -> TopicCounts:
+        """Return the numbers of subscribers in the whole cluster, by topic."""
+        return await self._topics.counts()
 
 
 def to_topic(name: bytes) -> str:

@@ -8,17 +8,18 @@ from typing import TYPE_CHECKING, Final
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
-from cache.cluster.resp.channels import Channels, Listening, Topics
+from cache.cluster.resp.channels import Channels, Listening
 from cache.cluster.resp.database import WholeDatabase
-from cache.cluster.resp.keyspace import Keyspace, Partitions
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2
+from cache.cluster.resp.topics import Topics
 from cache.cluster.resp.transaction import Transaction
 from cache.cluster.transport.backlog import Backlog
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
     from cache.cluster.inspection import NodeStats
+    from cache.cluster.resp.keyspace import Keyspace
 
 DATABASES: Final = 16
 """Number of databases for `SELECT`, the default of Redis."""
@@ -47,11 +48,10 @@ class Shared:
     """The state and services that the Redis clients of one member share.
 
     Args:
-        map_of: returns the cluster's map of a name.
+        keyspace: has the databases.
         stats: returns a snapshot of the node.
         topics: carries the messages of channels.
         backlog: limits the bytes that the member holds for its clients.
-        keyspace: by default, the partitions of a cluster.
     """
 
     def __init__(
@@ -60,17 +60,17 @@ class Shared:
         config: ClusterConfig,
         clock: Clock,
         metrics: Metrics,
-        map_of: Callable[[str], WholeDatabase],
+        keyspace: Keyspace,
         stats: Callable[[], NodeStats],
         topics: Topics,
         backlog: Backlog,
-        keyspace: Keyspace | None = None,
     ) -> None:
-        self.keyspace = keyspace or Partitions(config, map_of)
+        self.keyspace = keyspace
         self.config = config
         self.clock = clock
         self.stats = stats
         self.counts = RespCounters(metrics)
+        self.topics = topics
         self.channels = Channels(topics)
         self.backlog = backlog
         self.clients: dict[int, Client] = {}
@@ -88,7 +88,6 @@ class Shared:
             request_bytes_max=limits.resp_query_bytes_max,
             prefix="unauthenticated",
         )
-        self._map_of = map_of
         self.maps: dict[int, WholeDatabase] = {}
         """The maps of the databases that clients have used on this member."""
 
@@ -96,7 +95,7 @@ class Shared:
         """Return the map of a database."""
         found = self.maps.get(database)
         if found is None:
-            found = self.maps[database] = self._map_of(MAP_NAME.format(database))
+            found = self.maps[database] = self.keyspace.database(MAP_NAME.format(database))
         return found
 
 

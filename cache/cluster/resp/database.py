@@ -1,6 +1,6 @@
 """The interface that commands on keys use, so that one handler serves inside and outside a transaction.
 
-Outside, a handler gets the `Client` and its `DistributedMap`. Inside, it gets a `Draft` on the keys' owner.
+Outside, a handler gets the `Client` and its map. Inside, it gets a `Draft`.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from typing import Any, Protocol
 
 from cache.keys import K, Key, Ttl
 
-# ruff: noqa: D102  (`DistributedMap` documents these methods)
+# ruff: noqa: D102  (`SharedMap` documents these methods)
 
 
 class Database(Protocol):
-    """The methods of `DistributedMap` that commands on keys call."""
+    """The methods of `SharedMap` that commands on keys call."""
 
     # Any: values of all types.
     def read_here(self, key: Key, missing: object) -> object:
@@ -30,23 +30,17 @@ class Database(Protocol):
     async def execute(self, key: Key, function: str, *arguments: Any) -> Any: ...
 
 
-class ReadCounts(Protocol):
-    """The reads of one map in this process."""
-
-    @property
-    def hits(self) -> int: ...
-    @property
-    def misses(self) -> int: ...
-
-
 class WholeDatabase(Database, Protocol):
     """The further methods that transactions and the commands on all keys call."""
 
     @property
     def name(self) -> str: ...
-    @property
-    def _counts(self) -> ReadCounts: ...
-    def partition_of(self, key: Key) -> int: ...
+    def read_counts(self) -> tuple[int, int]:
+        """Return the hits and the misses of the port's clients."""
+
+    def slot_of(self, key: Key) -> int:
+        """Return a number that is equal for the keys that one transaction can reach."""
+
     def scan(self, prefix: str) -> AsyncIterator[Key]: ...
     async def size(self) -> int: ...
     async def clear(self) -> int: ...

@@ -1,75 +1,91 @@
-"""`Keyspace`: what the commands must know about the place that holds the databases."""
+"""`Keyspace`: the databases of the Redis port, as maps of a host or of a cluster."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Final
 
-from cache.cluster.config import ClusterConfig
-from cache.cluster.resp.cursors import cursor_of, cut, place_of
+from cache.cluster.resp.atomic import RESP_PROCESSORS
+from cache.cluster.resp.database import WholeDatabase
+from cache.entries import ABSENT, UNKNOWN
+from cache.features.all_keys import BATCH_MAX, Scan
+from cache.features.drivers import is_blocking
+from cache.keys import Key
+from cache.store.addresses import IN_SHARD
+from cache.store.schema import MAP_SHIFT, PROBE_BITS
 
-SCAN_CUT_MIN: Final = 1000
-"""Minimum page of one partition's keys, regardless of COUNT, because each page lists the whole partition."""
+if TYPE_CHECKING:
+    from cache.backends.maps import Maps
 
-SCAN_SPAN_MAX: Final = 256
-"""Maximum number of partitions listed at once. A scan starts with one, and doubles until it has enough."""
+PLACES: Final = 1 << MAP_SHIFT
+"""A cursor is a part of a map and a place in the hash order of its keys. Neither changes for a key, so any
+process can continue a scan. Cursors stay below 2^53, so that JavaScript can represent them."""
 
 
-class Keyspace(Protocol):
-    """The limits of the databases, and the order in which `SCAN` visits their keys."""
+class Keyspace:
+    """The databases, their limit, and the order in which `SCAN` visits their keys.
 
-    is_replicated: bool
-    """Whether an owner runs each transaction and sends it as one record, which limits its size."""
+    Args:
+        memory_bytes_max: returns the size at which entries are evicted.
+        is_replicated: whether a transaction travels in one message, which limits its size.
+    """
 
-    def memory_bytes_max(self) -> int | None:
-        """Return the size at which entries are evicted, if there is one."""
-        ...
+    def __init__(
+        self, maps: Maps, memory_bytes_max: Callable[[], int], *, is_replicated: bool
+    ) -> None:
+        maps.processors.functions.update(RESP_PROCESSORS)
+        self._maps = maps
+        self._backend = maps.backend
+        self.memory_bytes_max = memory_bytes_max
+        self.is_replicated = is_replicated
+
+    def database(self, name: str) -> WholeDatabase:
+        """Return the database in a map."""
+        return _Database(self._maps, name)
 
     async def page(self, name: str, cursor: int, count: int) -> tuple[int, list[bytes]]:
         """Return the next cursor of a map, and at least `count` encoded keys unless there are no more."""
-        ...
+        backend, found = self._backend, list[bytes]()
+        parts = backend.parts(name)
+        while cursor < len(parts) * PLACES:
+            if len(found) >= count:
+                return cursor, found
+            part, place = divmod(cursor, PLACES)
+            scan = Scan(parts[part], place, min(count - len(found), BATCH_MAX), b"")
+            pages = [page for _, page in await backend.run_parts([scan])]
+            end = min(after or PLACES for _, after in pages)  # Each owner has gone at least so far.
+            found += [key for keys, _ in pages for key in keys if self._place_of(name, key) < end]
+            cursor += end - place
+            await is_blocking()
+        return 0, found
 
-    def random_cursor(self, rng: Random) -> int:
-        """Return any cursor."""
-        ...
+    def _place_of(self, name: str, key: bytes) -> int:
+        return (self._backend.locate(name, key)[2] & IN_SHARD) << PROBE_BITS
+
+    def random_cursor(self, name: str, rng: Random) -> int:
+        """Return any cursor of a map."""
+        return rng.randrange(len(self._backend.parts(name)) * PLACES)
 
 
-class Partitions:
-    """The `Keyspace` of a cluster, whose maps are spread over partitions."""
+class _Database:
+    """A map as a `WholeDatabase`."""
 
-    def __init__(self, config: ClusterConfig, map_of: Callable[[str], Any]) -> None:
-        # Any: a `DistributedMap`, which the port of one host must not import.
-        self._config = config
-        self._map_of = map_of
-        self.is_replicated = True
+    def __init__(self, maps: Maps, name: str) -> None:
+        self.name = name
+        self._backend = maps.backend
+        self._map = of = maps.map(name)
+        self.get, self.get_many, self.exists, self.ttl = of.get, of.get_many, of.exists, of.ttl
+        self.set, self.set_many, self.delete_many = of.set, of.set_many, of.delete_many
+        self.scan, self.size, self.clear = of.scan, of.size, of.clear
+        self.execute, self._execute_together = of.execute, of._execute_together
 
-    def memory_bytes_max(self) -> int | None:
-        """Return this member's limit."""
-        return self._config.limits.memory_bytes_max
+    def read_counts(self) -> tuple[int, int]:
+        return self._map._hits, self._map._misses
 
-    async def page(self, name: str, cursor: int, count: int) -> tuple[int, list[bytes]]:
-        """See `Keyspace`."""
-        total, keys_of = self._config.partition_count, self._map_of(name).keys_of
-        partition, place = place_of(cursor)
-        found: list[bytes] = []
-        span = 1
-        while partition < total and len(found) < count:
-            block = range(partition, min(total, partition + span))
-            listed = await keys_of(block)
-            for partition in block:
-                wanted = max(count - len(found), SCAN_CUT_MIN)
-                taken, next_place = cut(listed[partition], place, wanted)
-                found += taken
-                if next_place is not None:
-                    return cursor_of(partition, next_place), found
-                place = 0
-                if len(found) >= count:
-                    break
-            partition += 1
-            span = min(2 * span, SCAN_SPAN_MAX)
-        return 0 if partition >= total else cursor_of(partition), found
+    def read_here(self, key: Key, missing: object) -> object:
+        value = self._map.read_here(key, ABSENT)
+        return missing if value is UNKNOWN else value
 
-    def random_cursor(self, rng: Random) -> int:
-        """Return the beginning of any partition."""
-        return cursor_of(rng.randrange(self._config.partition_count))
+    def slot_of(self, key: Key) -> int:
+        return self._backend.part_of(self._map._at(key))

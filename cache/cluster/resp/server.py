@@ -1,6 +1,6 @@
-"""A member's server for Redis clients: one port, and a bounded number of connections.
+"""The server for Redis clients, of a host or of a member: one port, and a bounded number of connections.
 
-Reads and writes have the guarantees of `DistributedMap`; see docs/resp.md.
+Reads and writes have the guarantees of its maps; see docs/resp.md.
 """
 
 from __future__ import annotations
@@ -86,6 +86,7 @@ class RespServer:
         for connection in list(self._connections):
             connection.abort()
         await self._scope.close()
+        await self._shared.topics.close()
 
     def _forked(self) -> None:
         """Release the inherited sockets in a forked child, because they belong to the parent."""

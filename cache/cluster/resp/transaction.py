@@ -1,4 +1,4 @@
-"""The commands and the watched keys that a client has collected for `EXEC`, by partition."""
+"""The commands and the watched keys that a client has collected for `EXEC`, by slot."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
-class PartitionCommands:
-    """A transaction's commands for one partition. The partition's owner runs them atomically."""
+class SlotCommands:
+    """A transaction's commands for one slot. The slot's owner runs them atomically."""
 
     keys: dict[bytes, None] = field(default_factory=dict)
     commands: list[list[bytes]] = field(default_factory=list)
@@ -25,11 +25,11 @@ class Transaction:
     watched: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
     """Versions, by database and key."""
     commands: list[tuple[list[bytes], list[int]]] = field(default_factory=list)
-    """The words of each command, and the partition of each of its keys."""
-    parts: dict[int, PartitionCommands] = field(default_factory=dict)
+    """The words of each command, and the slot of each of its keys."""
+    parts: dict[int, SlotCommands] = field(default_factory=dict)
     has_writes: bool = False
     indivisible: str = ""
-    """Name of a command that restricts the transaction to one partition, or empty."""
+    """Name of a command that restricts the transaction to one slot, or empty."""
     needs_hash_tag: bool = False
     """Whether a hash tag is the only remedy for `CROSSSLOT`, because a plain pipeline would not help."""
     word_count: int = 0

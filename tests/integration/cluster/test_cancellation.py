@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable
 
 import pytest
 
 from cache.cluster import ClusterClient, ClusterConfig, Node
-from cache.cluster.takeover import require_free
+from cache.cluster.ids import parse_address
 from cache.errors import ClosedError
 
 pytestmark = [pytest.mark.sockets, pytest.mark.parametrize("turns", [1, 2, 3, 4, 5])]
@@ -32,7 +33,7 @@ async def test_a_node_closes_after_a_cancelled_call(verb: str, turns: int) -> No
         await cancel(getattr(node, verb), turns)
         await node.close()
         await node.wait_closed()
-        require_free(node.address)
+        socket.create_server(parse_address(node.address)).close()
         await first.abort()
 
 
@@ -53,7 +54,7 @@ async def test_close_interrupts_the_start_of_a_node(turns: int) -> None:
         for _ in range(turns):
             await asyncio.sleep(0)
         await asyncio.gather(node.close(), node.close())
-        require_free(node.address)
+        socket.create_server(parse_address(node.address)).close()
         with pytest.raises(ClosedError, match="during its start"):
             await start
         await first.abort()

@@ -10,12 +10,11 @@ import pytest
 
 from cache.adapters.info import parse_info
 from cache.cluster import LimitsConfig, NearCache, StoreConfig
-from cache.cluster.resp.client import Client, Shared
+from cache.cluster.resp.client import Client
 from cache.cluster.resp.commands.transactions import KEYS_MAX
 from cache.cluster.resp.dispatch import execute, failure
 from cache.cluster.resp.replies import OK, CommandError, NullArray
 from cache.errors import CacheError
-from cache.metrics import Metrics
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import add_hosts, forbid_tunnels, node_of, replicas_of_first, run_on
 
@@ -37,15 +36,7 @@ class Session:
     async def _ask(self, lines: str) -> object:
         if self._client is None:
             node = node_of(self._cluster, self._index)
-            shared = Shared(
-                config=node.config,
-                clock=node._environment.clock,
-                metrics=Metrics(),
-                map_of=node.map,
-                stats=node.stats,
-                topics=node._services.topics,
-                backlog=node._rpc.backlog,
-            )
+            shared = node._services.ports.resp_state()
             self._client = Client(shared, 1, "test", lambda data: None)
         for line in lines.split(";"):
             try:

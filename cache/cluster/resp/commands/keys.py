@@ -204,7 +204,7 @@ async def _page(client: Client, cursor: int, count: int) -> tuple[int, list[str 
 async def randomkey(client: Client, words: list[bytes]) -> Reply:
     """RANDOMKEY; scans from a random cursor to the end, and then from the start."""
     rng = Random(client.shared.counts.commands.value)
-    cursor = client.shared.keyspace.random_cursor(rng)
+    cursor = client.shared.keyspace.random_cursor(client.map.name, rng)
     ends = 0
     while ends < 2:
         cursor, listed = await _page(client, cursor, 1)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-from cache.cluster.resp.channels import to_topic
+from cache.cluster.resp.channels import to_channel, to_topic
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import WHILE_SUBSCRIBED, command
+from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Push, Reply, Several
 
 SUBSCRIPTIONS_MAX: Final = 10_000
@@ -61,39 +62,34 @@ async def _each(
     return Several(tuple(responses) or (Push((kind, None, client.subscription_count)),))
 
 
-def publish(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
+async def publish(client: Client, words: list[bytes]) -> Reply:
     """PUBLISH channel message; reaches subscribers in the whole cluster."""
     channels = client.shared.channels
-
-    def charged(reached: int) -> int:
-        client.charge(channels.steps(reached, len(words[2])))
-        return reached
-
-    async def charged_later(reached: Awaitable[int]) -> Reply:
-        return charged(await reached)
-
-    reached = channels.publish(words[1], words[2])
-    return charged(reached) if isinstance(reached, int) else charged_later(reached)
+    reached = await channels.publish(words[1], words[2])
+    client.charge(channels.steps(reached, len(words[2])))
+    return reached
 
 
-def pubsub_channels(client: Client, words: list[bytes]) -> Reply:
+async def pubsub_channels(client: Client, words: list[bytes]) -> Reply:
     """PUBSUB CHANNELS [pattern]; lists the channels with subscribers in the cluster."""
     if len(words) > 3:
         raise CommandError("ERR wrong number of arguments for 'pubsub|channels' command")
-    return list(client.shared.channels.names(*words[2:]))
+    matches = matcher(words[2] if words[2:] else b"*")
+    names = map(to_channel, (await client.shared.channels.counts()).topics)
+    return [name for name in names if matches(name)]
 
 
-def pubsub_numsub(client: Client, words: list[bytes]) -> Reply:
+async def pubsub_numsub(client: Client, words: list[bytes]) -> Reply:
     """PUBSUB NUMSUB [channel…]; replies with pairs of channel and count."""
-    counted: list[Reply] = []
+    counts, counted = (await client.shared.channels.counts()).topics, list[Reply]()
     for name in words[2:]:
-        counted += [name, client.shared.channels.count(name)]
+        counted += [name, counts.get(to_topic(name), 0)]
     return counted
 
 
-def pubsub_numpat(client: Client, words: list[bytes]) -> Reply:
+async def pubsub_numpat(client: Client, words: list[bytes]) -> Reply:
     """PUBSUB NUMPAT."""
-    return client.shared.channels.pattern_count
+    return len((await client.shared.channels.counts()).patterns)
 
 
 _row = partial(command, group="pubsub")

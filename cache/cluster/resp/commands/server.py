@@ -13,6 +13,7 @@ from cache.cluster.resp.commands.connection import REDIS_VERSION
 from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import OK, CommandError, Reply, Verbatim
 from cache.errors import RejectedError
+from cache.features.topics.plain import TopicCounts
 
 Fields = dict[str, object]
 
@@ -73,24 +74,26 @@ async def _memory(client: Client) -> Fields:
         "used_memory": stats.bytes,
         "used_memory_human": f"{stats.bytes / 2**20:.2f}M",
         "maxmemory_policy": _settings(client)[b"maxmemory-policy"].decode(),
-        "maxmemory": client.shared.keyspace.memory_bytes_max() or 0,
+        "maxmemory": client.shared.keyspace.memory_bytes_max(),
     }
 
 
 async def _stats(client: Client) -> Fields:
-    counts, channels = client.shared.counts, client.shared.channels
-    reads = [one._counts for one in client.shared.maps.values()]  # `stats` would visit every key.
+    counts, subscribers = client.shared.counts, TopicCounts({}, {})
+    reads = [one.read_counts() for one in client.shared.maps.values()]
+    with suppress(RejectedError):  # Operators need the other fields when the cluster is down.
+        subscribers = await client.shared.channels.counts()
     return {
         "total_connections_received": counts.connections.value,
         "total_commands_processed": counts.commands.value,
         "rejected_connections": counts.rejected_clients.value,
         "client_output_buffer_limit_disconnections": counts.slow_clients.value,
         "total_error_replies": counts.errors.value,
-        "keyspace_hits": sum(one.hits for one in reads),
-        "keyspace_misses": sum(one.misses for one in reads),
+        "keyspace_hits": sum(hits for hits, _ in reads),
+        "keyspace_misses": sum(misses for _, misses in reads),
         "evicted_keys": int(client.shared.stats().readings["replication.evicted"]),
-        "pubsub_channels": len(channels.names()),
-        "pubsub_patterns": channels.pattern_count,
+        "pubsub_channels": len(subscribers.topics),
+        "pubsub_patterns": len(subscribers.patterns),
     }
 
 
@@ -138,8 +141,8 @@ def _settings(client: Client) -> dict[bytes, bytes]:
         b"cluster-enabled": b"no",
         b"databases": b"%d" % DATABASES,
         b"maxclients": b"%d" % limits.resp_clients_max,
-        b"maxmemory": b"%d" % (memory or 0),
-        b"maxmemory-policy": b"noeviction" if memory is None else b"allkeys-lru",
+        b"maxmemory": b"%d" % memory,
+        b"maxmemory-policy": b"allkeys-lru",
         b"notify-keyspace-events": b"",
         b"proto-max-bulk-len": b"%d" % limits.value_bytes_max,
         b"save": b"",

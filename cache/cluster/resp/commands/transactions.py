@@ -1,8 +1,9 @@
-"""`MULTI`, `EXEC` and `WATCH`: collects commands, and sends them to their keys' owner (see `atomic.py`).
+"""`MULTI`, `EXEC` and `WATCH`: collects commands, and runs them as a processor (see `atomic.py`).
 
-A transaction on one partition is atomic. Clients wrap plain batches in `MULTI`, so a transaction may span
-partitions if it only reads, overwrites, deletes and sets expiries. Such a batch is atomic in each partition,
-and safe to repeat. It may watch keys only if it writes nothing. Any other transaction that spans partitions
+A hash tag chooses a key's slot, and one host has only one.
+A transaction on one slot is atomic. Clients wrap plain batches in `MULTI`, so a transaction may span
+slots if it only reads, overwrites, deletes and sets expiries. Such a batch is atomic in each slot,
+and safe to repeat. It may watch keys only if it writes nothing. Any other transaction that spans slots
 is rejected before anything runs.
 """
 
@@ -28,12 +29,12 @@ from cache.cluster.resp.replies import (
     SimpleString,
     size_bytes,
 )
-from cache.cluster.resp.transaction import PartitionCommands, Transaction
+from cache.cluster.resp.transaction import SlotCommands, Transaction
 from cache.cluster.resp.values import to_key
 from cache.errors import CacheError, IndeterminateError
 
 KEYS_MAX: Final = 4096
-"""Keys that the commands of one partition may name, because their owner does nothing else while they run."""
+"""Keys that the commands of one slot may name, because their owner commits them without a pause."""
 
 WORDS_MAX: Final = 250_000
 """Words of all commands of a transaction."""
@@ -157,25 +158,25 @@ def _keys_of(row: RespCommand, words: list[bytes]) -> list[bytes]:
 
 
 def _add(client: Client, transaction: Transaction, row: RespCommand, words: list[bytes]) -> None:
-    """Add a command to a transaction. Split one with any number of keys, such as `MSET`, by partition."""
+    """Add a command to a transaction. Split one with any number of keys, such as `MSET`, by slot."""
     _count(client, transaction, words)
     _, last, step = row.keys
     raws = _keys_of(row, words)
     if last < 0 and (len(words) - 1) % step:
-        raws, last = raws[:1], 1  # One owner reports the missing value.
-    partitions = [client.map.partition_of(to_key(raw)) for raw in raws]
+        raws, last = raws[:1], 1  # One run reports the missing value.
+    slots = [client.map.slot_of(to_key(raw)) for raw in raws]
     shares: dict[int, list[bytes]] = {}
-    for at, (raw, partition) in enumerate(zip(raws, partitions, strict=True)):
-        part = transaction.parts.setdefault(partition, PartitionCommands())
+    for at, (raw, slot) in enumerate(zip(raws, slots, strict=True)):
+        part = transaction.parts.setdefault(slot, SlotCommands())
         part.keys[raw] = None
         part.key_count += 1
         _check_key_count(client, part.key_count)
-        if partition not in shares:
-            shares[partition] = words[:1] if last < 0 else words
-            part.commands.append(shares[partition])
+        if slot not in shares:
+            shares[slot] = words[:1] if last < 0 else words
+            part.commands.append(shares[slot])
         if last < 0:
-            shares[partition] += words[1 + at * step : 1 + (at + 1) * step]
-    transaction.commands.append((words, partitions))
+            shares[slot] += words[1 + at * step : 1 + (at + 1) * step]
+    transaction.commands.append((words, slots))
     transaction.has_writes |= bool(raws) and "readonly" not in row.flags
     if raws and not _is_repeatable(row, words):
         transaction.indivisible = row.name.upper()
@@ -200,9 +201,7 @@ def _count(client: Client, transaction: Transaction, words: list[bytes]) -> None
 
 def _check_key_count(client: Client, count: int) -> None:
     if count > KEYS_MAX and client.shared.keyspace.is_replicated:
-        raise CommandError(
-            f"ERR the transaction names over {KEYS_MAX} keys of a partition; split it"
-        )
+        raise CommandError(f"ERR the transaction names over {KEYS_MAX} keys of a slot; split it")
 
 
 # -- running -------------------------------------------------------------------------------------
@@ -216,14 +215,14 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
             raise CommandError(
                 "ERR not applied: a transaction has one database; SELECT before WATCH"
             )
-        partition = client.map.partition_of(to_key(raw))
-        parts.setdefault(partition, PartitionCommands()).keys[raw] = None
+        slot = client.map.slot_of(to_key(raw))
+        parts.setdefault(slot, SlotCommands()).keys[raw] = None
         if transaction.has_writes:
             transaction.indivisible, transaction.needs_hash_tag = "WATCH", True
     if len(parts) > 1 and transaction.indivisible:
         other_remedy = "" if transaction.needs_hash_tag else ", or use a pipeline without MULTI"
         raise CommandError(
-            f"CROSSSLOT not applied: with {transaction.indivisible}, all keys must be in one partition; "
+            f"CROSSSLOT not applied: with {transaction.indivisible}, all keys must be in one slot; "
             "give them one hash tag, as in {user1}:a and {user1}:b" + other_remedy
         )
     if (
@@ -236,10 +235,10 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
     client.charge(len(transaction.commands))
     watched = [[raw, version] for (_, raw), version in transaction.watched.items()]
     if len(parts) == 1:
-        ((partition, part),) = parts.items()
+        ((slot, part),) = parts.items()
         if (replies := await _run_part(client, part, watched)) is None:
             return None
-        return await _assemble(client, transaction, {partition: iter(replies)})
+        return await _assemble(client, transaction, {slot: iter(replies)})
     results = await _run_batch(client, transaction)
     # A key that is unchanged after the reads was unchanged during them. Writes would need a lock.
     for raw, version in watched:
@@ -249,7 +248,7 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
 
 
 async def _run_part(
-    client: Client, part: PartitionCommands, watched: list[list[bytes]]
+    client: Client, part: SlotCommands, watched: list[list[bytes]]
 ) -> list[Reply] | None:
     limits = client.shared.config.limits
     context = [client.wall(), limits.value_bytes_max, limits.resp_output_bytes_max]
@@ -260,21 +259,21 @@ async def _run_part(
 
 
 async def _run_batch(client: Client, transaction: Transaction) -> dict[int, Iterator[Reply]]:
-    """Run the partitions of a batch concurrently. After a failure, no more of them start."""
+    """Run the slots of a batch concurrently. After a failure, no more of them start."""
     results: dict[int, Iterator[Reply]] = {}
     errors: list[CacheError] = []
     size = 0
 
-    waiting = iter([partition for partition, part in transaction.parts.items() if part.commands])
+    waiting = iter([slot for slot, part in transaction.parts.items() if part.commands])
 
     async def work() -> None:
         nonlocal size
-        while not errors and (partition := next(waiting, None)) is not None:
+        while not errors and (slot := next(waiting, None)) is not None:
             try:
-                replies = await _run_part(client, transaction.parts[partition], watched=[]) or []
+                replies = await _run_part(client, transaction.parts[slot], watched=[]) or []
                 size += size_bytes(replies)
                 _check_reply(client, size)
-                results[partition] = iter(replies)
+                results[slot] = iter(replies)
             except CacheError as error:
                 errors.append(error)
             await asyncio.sleep(0)  # A lone member would run all parts without a pause.
@@ -290,13 +289,13 @@ async def _run_batch(client: Client, transaction: Transaction) -> dict[int, Iter
 async def _assemble(
     client: Client, transaction: Transaction, results: Mapping[int, Iterator[Reply]]
 ) -> list[Reply]:
-    """Order the replies of the partitions, and run the commands without keys."""
+    """Order the replies of the slots, and run the commands without keys."""
     replies: list[Reply] = []
     size = size_bytes(replies)
-    for words, partitions in transaction.commands:
-        if partitions:
-            shares = {one: next(results[one]) for one in dict.fromkeys(partitions)}
-            replies.append(_merge(shares, partitions))
+    for words, slots in transaction.commands:
+        if slots:
+            shares = {one: next(results[one]) for one in dict.fromkeys(slots)}
+            replies.append(_merge(shares, slots))
         else:
             replies.append(await _run_without_keys(client, words))
         size += size_bytes(replies[-1])
@@ -314,12 +313,12 @@ async def _run_without_keys(client: Client, words: list[bytes]) -> Reply:
         return ErrorReply(f"ERR {error}")
 
 
-def _merge(shares: Mapping[int, Any], partitions: list[int]) -> Reply:  # Any: replies of one type
-    """Combine the partitions' replies to one command: add counts, and put values in the keys' order."""
-    first: Reply = shares[partitions[0]]
+def _merge(shares: Mapping[int, Any], slots: list[int]) -> Reply:  # Any: replies of one type
+    """Combine the slots' replies to one command: add counts, and put values in the keys' order."""
+    first: Reply = shares[slots[0]]
     if len(shares) > 1 and isinstance(first, list):
-        values = {partition: iter(share) for partition, share in shares.items()}
-        return [next(values[partition]) for partition in partitions]
+        values = {slot: iter(share) for slot, share in shares.items()}
+        return [next(values[slot]) for slot in slots]
     return sum(shares.values()) if isinstance(first, int) else first
 
 

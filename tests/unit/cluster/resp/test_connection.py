@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from cache.cluster.topics.subscription import Subscription
 
 from cache.clock import FrozenClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
@@ -16,7 +18,6 @@ from cache.cluster.resp.client import Shared
 from cache.cluster.resp.commands.strings import mget
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
-from cache.cluster.topics.subscription import Subscription
 from cache.cluster.transport.backlog import Backlog
 from cache.cluster.transport.turns import ROUND_STEPS
 from cache.features.topics.plain import TopicCounts
@@ -112,7 +113,7 @@ class Setting:
             config=ClusterConfig.local(limits=LimitsConfig(resp_output_bytes_max=OUTPUT_MAX)),
             clock=FrozenClock(),
             metrics=self.metrics,
-            map_of=lambda name: self.map,  # type: ignore[arg-type, return-value]  # what it uses of it
+            keyspace=SimpleNamespace(database=lambda name: self.map),
             stats=lambda: None,  # type: ignore[arg-type, return-value]
             topics=Hub(),
             backlog=Backlog(LimitsConfig()),

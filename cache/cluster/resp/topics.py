@@ -1,35 +1,32 @@
-"""`HostTopics`: joins the channels of the Redis port to the topics of the store.
+"""`Topics`: joins the channels of the Redis port to the topics of the store.
 
-A message of a Redis client goes straight to the other clients, so they get all channels in one order and
-miss nothing. It also goes into the store, for Python's subscribers. Python's messages come from the store.
+A message of a Redis client goes straight to the other clients of its port, so they get all channels in one
+order and miss nothing. It also goes into the store, for all other subscribers. Theirs come from the store.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 from typing import TYPE_CHECKING, Final
 
 from msgspec.msgpack import encode
 
-from cache.cluster.ids import MemberId
 from cache.cluster.scope import Scope
 from cache.codec import encode_value
 from cache.coroutines import run_at_once
 from cache.errors import CacheError, ClosedError
 from cache.features.backend import Backend
-from cache.features.drivers import drive
 from cache.features.topics import plain
 from cache.features.topics.plain import TOPIC, CountListeners, Publish, TopicCounts
 from cache.globs import expression
 from cache.store.addresses import TOPICS
 
 if TYPE_CHECKING:
-    from cache.cluster.resp.channels import Listening as Subscription
+    from cache.cluster.resp.channels import Listening
 
 QUEUE_MAX: Final = 16_384
-"""Messages of Python that may wait for the port, whose process may be busy."""
+"""Messages of others that may wait for the port, whose process may be busy."""
 
 RETRY_INTERVAL: Final = 0.1
 
@@ -37,18 +34,18 @@ STEP_BYTES: Final = 8 << 10
 """Bytes of deliveries that count as one step of `Turns`."""
 
 
-class HostTopics:
-    """The `Topics` of one port. Each subscription is also one in the store, where all processes count it."""
+class Topics:
+    """The subscriptions of one port. Each is also one in the store, where all processes count it."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._publisher = MemberId(f"{backend.name}-redis-{os.urandom(4).hex()}")
+        self._publisher = f"{backend.name}-redis-{backend.random.randbytes(4).hex()}"
         self._scope = Scope("resp.channels")
-        self._streams: dict[Subscription, tuple[plain.Subscription, asyncio.Task[None]]] = {}
-        self._of_topic: dict[str, dict[Subscription, None]] = {}
-        self._of_patterns: dict[Subscription, re.Pattern[str]] = {}
+        self._streams: dict[Listening, tuple[plain.Subscription, asyncio.Task[None]]] = {}
+        self._of_topic: dict[str, dict[Listening, None]] = {}
+        self._of_patterns: dict[Listening, re.Pattern[str]] = {}
 
-    async def add(self, subscription: Subscription) -> None:
+    async def add(self, subscription: Listening) -> None:
         """Start delivering to `subscription`."""
         is_pattern, name = subscription.name
         source = (plain.TopicPattern if is_pattern else plain.Topic)(self._backend, name)
@@ -60,7 +57,7 @@ class HostTopics:
         else:
             self._of_topic.setdefault(name, {})[subscription] = None
 
-    async def _forward(self, stream: plain.Subscription, subscription: Subscription) -> None:
+    async def _forward(self, stream: plain.Subscription, subscription: Listening) -> None:
         while True:
             try:
                 message = await anext(stream)
@@ -71,7 +68,7 @@ class HostTopics:
             except CacheError:  # One message is unreadable, or the store is busy.
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    def remove(self, subscription: Subscription) -> None:
+    def remove(self, subscription: Listening) -> None:
         """Stop delivering to `subscription`. Idempotent."""
         if subscription not in self._streams:
             return
@@ -100,9 +97,9 @@ class HostTopics:
         """Estimate the work of one message. The store looks at each subscriber and each pattern."""
         return 1 + subscriber_count * (1 + size_bytes // STEP_BYTES) + len(self._of_patterns)
 
-    def counts(self) -> TopicCounts:
-        """Return the host's subscriber counts."""
-        return drive(self._backend.run(CountListeners(self._backend.locate(TOPICS, b""))))
+    async def counts(self) -> TopicCounts:
+        """Return the subscriber counts of all processes."""
+        return await self._backend.run(CountListeners(self._backend.locate(TOPICS, b"")))
 
     async def close(self) -> None:
         """End all subscriptions."""

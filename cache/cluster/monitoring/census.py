@@ -1,16 +1,15 @@
-"""Counts what the store of a host holds, and the calls that its processes have published."""
+"""Counts what a store holds, and the calls that its processes have published."""
 
 from __future__ import annotations
 
 import math
 import operator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from msgspec.msgpack import decode
 
-from cache.backends.direct import DirectBackend
-from cache.features.drivers import drive
 from cache.features.stores.operations import PENDING, Pending
 from cache.store.addresses import parts
 from cache.store.counts import Calls, calls_in
@@ -18,6 +17,9 @@ from cache.store.eviction import Purge
 from cache.store.operation import Operation
 from cache.store.policies import HIDDEN
 from cache.store.rows import Rows, Totals
+
+Run = Callable[[Operation[Any]], Any]  # Any: the result of the operation
+"""Runs an operation on the store of this process."""
 
 FAILURE_SAMPLE: Final = 8
 """Queued writes of each shard that show whether a map's database fails."""
@@ -28,6 +30,9 @@ class MapCensus:
     """The figures of one map."""
 
     totals: Totals = field(default_factory=Totals)
+    """On a member, they include the backups."""
+    owned: int = 0
+    """The entries without the backups."""
     calls: Calls = field(default_factory=Calls)
     queued: int = 0
     """Writes that its database has yet to take."""
@@ -37,6 +42,7 @@ class MapCensus:
         """Return the figures of two shards together."""
         return MapCensus(
             Totals(*map(operator.add, self.totals, other.totals)),
+            self.owned + other.owned,
             self.calls.plus(other.calls),
             self.queued + other.queued,
             self.is_failing or other.is_failing,
@@ -61,16 +67,15 @@ class Census:
         return total
 
 
-def take_census(backend: DirectBackend) -> Census:
-    """Read all shards. The time does not depend on the number of entries."""
-    backend.store.publish()
+def take_census(run: Run, send: Run) -> Census:
+    """Read all shards. The time does not depend on the number of entries. `send` may fail silently."""
     maps: dict[str, MapCensus] = {}
     size = pinned = 0
     for part in parts(""):
-        shard, has_due = drive(backend.run(_CountShard(part)))
+        shard, has_due = run(_CountShard(part))
         if has_due:  # Only writers free expired entries, and there may be none.
-            backend.send(Purge(part))
-            shard, _ = drive(backend.run(_CountShard(part)))
+            send(Purge(part))
+            shard, _ = run(_CountShard(part))
         for name, one in shard.maps.items():
             maps[name] = maps.get(name, MapCensus()).plus(one)
         size, pinned = size + shard.bytes, pinned + shard.pinned
@@ -87,13 +92,15 @@ class _CountShard(Operation[tuple[Census, bool]], frozen=True):
         maps = {
             name: MapCensus(
                 totals.get(name, Totals()),
+                rows.totals_of(name).entries,
                 calls.get(name, Calls()),
                 *(_queue(rows, name) if name in backed else (0, False)),
             )
             for name in {*totals, *calls, *backed}
             if name and HIDDEN not in name
         }
-        return Census(maps, *rows.bytes_used()), rows.has_due(now)
+        size, pinned = sum(one.bytes for one in totals.values()), totals.get(None, Totals()).bytes
+        return Census(maps, size, pinned), rows.has_due(now)
 
 
 def _queue(rows: Rows, name: str) -> tuple[int, bool]:

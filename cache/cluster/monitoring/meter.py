@@ -1,0 +1,161 @@
+"""`Meter`: turns running counts into those of the last seconds, and keeps durations and notable keys. Pure.
+
+It has rates only while somebody keeps looking.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from cache.cluster.monitoring.histogram import BOUNDS, add_up, empty
+from cache.cluster.monitoring.report_types import (
+    STEP,
+    STEPS,
+    MapCounts,
+    MapSample,
+    Measurements,
+    TrendStep,
+)
+from cache.codec import encode_key
+
+MAPS_MAX: Final = 256
+KEYS_MAX: Final = 256
+"""Maps whose calls are timed, and keys that are tracked in one step. Further ones are ignored."""
+
+KEYS_REPORTED: Final = 10
+SAMPLE_EVERY: Final = 31
+"""Every 31st read is sampled for the hot keys. A prime rarely stays in step with a loop over keys."""
+
+SLOW: Final = 0.01
+"""A key is slow if a call on it takes at least this many seconds."""
+
+Kind = tuple[str, bool]
+"""A map, and whether the calls are reads."""
+
+
+@dataclass(slots=True)
+class _Look:
+    """The running counts at the first look of a step, and the keys of that step."""
+
+    at: float
+    maps: Mapping[str, MapCounts]
+    durations: dict[Kind, list[int]]
+    hot: Counter[tuple[str, bytes]] = field(default_factory=Counter)
+    slow: dict[tuple[str, bytes], tuple[float, bool]] = field(default_factory=dict)
+    """The longest call of each key, and whether it was a read."""
+
+    @property
+    def step(self) -> int:
+        return int(self.at // STEP)
+
+
+class Meter:
+    """Remembers the first look of the two latest steps. Any thread may look."""
+
+    def __init__(self) -> None:
+        self._durations: dict[Kind, list[int]] = {}
+        self._seconds: dict[Kind, float] = {}
+        self._looks: tuple[_Look, ...] = ()
+        self._skipped = 0
+        self.trends: deque[TrendStep] = deque(maxlen=STEPS)
+        """The finished steps, oldest first."""
+
+    def record(self, kind: Kind, keys: Sequence[str | tuple[bytes]], seconds: float) -> None:
+        """Count a call on some keys, each as text or as its encoding in a tuple."""
+        if (counts := self._durations.get(kind)) is None:
+            if len(self._durations) >= 2 * MAPS_MAX:
+                return
+            counts, self._seconds[kind] = self._durations.setdefault(kind, empty()), 0.0
+        counts[bisect_left(BOUNDS, seconds)] += len(keys)
+        self._seconds[kind] += seconds * len(keys)
+        if kind[1]:
+            self._skipped += len(keys)
+        if self._skipped >= SAMPLE_EVERY and self._looks:
+            self._skipped %= SAMPLE_EVERY
+            look = self._looks[-1]
+            sample = keys[len(keys) - 1 - self._skipped :: -SAMPLE_EVERY]
+            look.hot.update((kind[0], _encoded(key)) for key in sample)
+            if len(look.hot) > KEYS_MAX:
+                look.hot = Counter(dict(look.hot.most_common(KEYS_MAX // 2)))
+        if seconds >= SLOW and len(keys) == 1 and self._looks:
+            slow, place = self._looks[-1].slow, (kind[0], _encoded(keys[0]))
+            if place in slow or len(slow) < KEYS_MAX:
+                slow[place] = max(slow.get(place, (0.0, False)), (seconds, kind[1]))
+
+    def durations(self) -> list[tuple[str, str, list[int], float]]:
+        """Return the `durations` of a `MetricsReport`."""
+        return [
+            (kind[0], "read" if kind[1] else "write", list(counts), self._seconds[kind])
+            for kind, counts in sorted(self._durations.items())
+        ]
+
+    def look(self, now: float, maps: Mapping[str, MapCounts]) -> Measurements:
+        """Return the counts since an earlier look, which is up to two steps old."""
+        new = _Look(now, maps, {kind: list(counts) for kind, counts in self._durations.items()})
+        looks = self._looks
+        if not looks or abs(new.step - looks[-1].step) > 1:
+            looks = (new,)
+            self.trends.clear()
+        elif new.step > looks[-1].step:
+            self.trends.append(_trend(looks[-1], new))
+            looks = (looks[-1], new)
+        self._looks = looks
+        hot = sum((look.hot for look in looks), Counter[tuple[str, bytes]]())
+        slow = sorted(
+            ((call, key) for one in looks for key, call in one.slow.items()), reverse=True
+        )
+        return {
+            "seconds": max(0.0, now - looks[0].at),
+            "maps": _between(looks[0], new),
+            "hot": [(*key, count * SAMPLE_EVERY) for key, count in hot.most_common(KEYS_REPORTED)],
+            "slow": [(*key, *call) for call, key in slow[:KEYS_REPORTED]],
+        }
+
+
+def _encoded(key: str | tuple[bytes]) -> bytes:
+    return encode_key(key) if isinstance(key, str) else key[0]
+
+
+def _between(first: _Look, last: _Look) -> dict[str, MapSample]:
+    """Return each map's size, and how far its counts have risen. They restart with the store."""
+    found: dict[str, MapSample] = {}
+    for name in sorted({*last.maps, *(name for name, _ in last.durations)}):
+        before, now = (look.maps.get(name, _NOTHING) for look in (first, last))
+        durations = [
+            [
+                count - earlier
+                for earlier, count in zip(
+                    *(look.durations.get((name, is_read), empty()) for look in (first, last)),
+                    strict=True,
+                )
+            ]
+            for is_read in (True, False)
+        ]
+        found[name] = sample = {**now, "durations": durations}
+        for count in ("hits", "misses", "sets", "deletes", "evicted"):
+            sample[count] = max(0, now[count] - before[count])
+    return found
+
+
+def _trend(first: _Look, last: _Look) -> TrendStep:
+    maps, scale = _between(first, last), STEP / max(1.0, last.at - first.at)
+    return (
+        first.step,
+        add_up(counts for one in maps.values() for counts in one["durations"]),
+        {
+            name: (
+                round((one["hits"] + one["misses"]) * scale),
+                round(sum(one["durations"][0]) * scale),
+            )
+            for name, one in maps.items()
+        },
+    )
+
+
+_NOTHING: Final = MapCounts(
+    hits=0, misses=0, sets=0, deletes=0, evicted=0, entries=0, memory=0, limit=None
+)

@@ -1,0 +1,122 @@
+"""`Ports`: the HTTP port and the Redis port of a member."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from cache.cluster.ids import Address, parse_address
+from cache.errors import ClosedError, ConfigError
+
+if TYPE_CHECKING:
+    from cache.cluster.monitoring.port import HttpPort
+    from cache.cluster.resp.client import Shared
+    from cache.cluster.resp.server import RespServer
+    from cache.cluster.services import Services
+
+# ruff: noqa: PLC0415  (most members have neither port, and aiohttp takes long to load)
+
+
+class Ports:
+    """Opens the ports that the settings name. Both methods raise `OSError` if an address cannot be bound."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._context = services.context
+        self._http: HttpPort | None = None
+        self._resp: RespServer | None = None
+        self._has_joined = False
+        self.http_address: Address | None = None
+        self.resp_address: Address | None = None
+        self._context.metrics.gauge("http.port", lambda: _port_of(self.http_address))
+        self._context.metrics.gauge("resp.port", lambda: _port_of(self.resp_address))
+
+    async def open_http(self) -> None:
+        """Serve the probes, the metrics and the dashboard. Call it before the join."""
+        services, config = self._services, self._context.config
+        if config.http_bind is None:
+            return
+        from cache.cluster.monitoring.dashboard import Dashboard
+        from cache.cluster.monitoring.port import HttpPort
+        from cache.cluster.monitoring.prometheus import exposition
+
+        async def metrics() -> str:
+            return exposition([services.monitoring.readings()])
+
+        observer = self._context.observer()
+        pages = Dashboard(
+            config.cluster_name, observer, self._review, lambda: services.work_link.board
+        )
+        self._http = HttpPort(
+            token=config.http_token,
+            why_unready=self._why_unready,
+            metrics=metrics,
+            reads=pages.reads,
+            changes=pages.changes,
+        )
+        self.http_address = await self._http.start(config.http_bind)
+        services.monitoring.stopwatch.start(math.inf)
+
+    async def open_resp(self) -> None:
+        """Serve Redis clients. Call it once the member serves."""
+        context = self._context
+        if context.config.resp_bind is not None:
+            from cache.cluster.resp.server import RespServer
+
+            self._resp = RespServer(self.resp_state())
+            self.resp_address = await self._resp.start(context.config.resp_bind)
+        self._has_joined = True
+
+    def resp_state(self) -> Shared:
+        """Return what the Redis clients of this member share."""
+        from cache.cluster.resp.client import Shared
+        from cache.cluster.resp.keyspace import Keyspace
+        from cache.cluster.resp.topics import Topics
+
+        services, context, store = self._services, self._context, self._context.shelf.store
+        return Shared(
+            config=context.config,
+            clock=context.environment.clock,
+            metrics=context.metrics,
+            keyspace=Keyspace(
+                services.maps, lambda: store.files.settings.limit, is_replicated=True
+            ),
+            stats=services.inspection.stats,
+            topics=Topics(services.backend),
+            backlog=context.rpc.backlog,
+        )
+
+    def _why_unready(self) -> str | None:
+        inspection = self._services.inspection
+        if not self._has_joined:
+            return f"not ready: {inspection.refusal() or 'the member is starting'}"
+        return (why := inspection.why_unready()) and f"not ready: {why}"
+
+    async def _review(self, action: str, name: str) -> object:
+        if (gate := self._services.gate) is None:
+            raise ConfigError('admit="all": nodes join without approval; set admit="ask" on all')
+        if not self._has_joined:
+            raise ClosedError("the member is starting")
+        if action == "pending":
+            return [asdict(one) for one in await gate.approvals.pending()]
+        return await gate.approvals.decide(name, "approved" if action == "approve" else "rejected")
+
+    async def finish(self) -> None:
+        """Reply to the running commands of Redis clients, and accept no more."""
+        if self._resp is not None:
+            await self._resp.finish()
+
+    async def close(self) -> None:
+        """Close both ports at once."""
+        self.http_address = self.resp_address = None
+        try:
+            if self._resp is not None:
+                await self._resp.close()
+        finally:
+            if self._http is not None:
+                await self._http.close()
+
+
+def _port_of(address: Address | None) -> int:
+    return parse_address(address)[1] if address else 0
