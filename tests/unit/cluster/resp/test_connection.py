@@ -9,11 +9,9 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from cache.cluster.topics.subscription import Subscription
 
 from cache.clock import FrozenClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
-from cache.cluster.ids import MemberId
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.commands.strings import mget
 from cache.cluster.resp.connection import RespConnection
@@ -44,24 +42,24 @@ class Hub:
     """Topics of a cluster of one member."""
 
     def __init__(self) -> None:
-        self.subscriptions: list[Subscription] = []
+        self.subscriptions = []
 
-    async def add(self, subscription: Subscription) -> None:
+    async def add(self, subscription) -> None:
         self.subscriptions.append(subscription)
 
-    def remove(self, subscription: Subscription) -> None:
+    def remove(self, subscription) -> None:
         self.subscriptions.remove(subscription)
 
-    def publish(self, topic: str, value: bytes) -> int:
+    async def publish(self, topic: str, value: bytes) -> int:
         found = [one for one in self.subscriptions if one.name == (False, topic)]
         for one in found:
-            one.deliver(topic, value, MemberId("me"))
+            one.deliver(topic, value)
         return len(found)
 
     def steps(self, subscriber_count: int, size_bytes: int) -> int:
         return subscriber_count
 
-    def counts(self) -> TopicCounts:
+    async def counts(self) -> TopicCounts:
         names = Counter(text for is_pattern, text in (s.name for s in self.subscriptions))
         return TopicCounts(names, {})
 

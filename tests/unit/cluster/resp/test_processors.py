@@ -6,21 +6,25 @@ import math
 from typing import Any
 
 import pytest
+from msgspec.msgpack import encode
 
-from cache.cluster.owner.processors import MutableEntry
-from cache.cluster.replication.entries import Entry, Stamper
 from cache.cluster.resp.processors import NOT_WHOLE, PROCESSORS, WOULD_OVERFLOW
 from cache.cluster.resp.values import WRONG_TYPE
-from cache.codec import encode_value, tags_of, with_tags
+from cache.codec import encode_value
+from cache.features.processors import MutableEntry
+from cache.store.rows import Entry
+from cache.store.terms import tag_term
 
 NOW, DEFAULT_TTL, END = 100.0, 5.0, 130.0
 
 
 def entry_of(value: object = ..., ends_at: float = END, tags: tuple[str, ...] = ()) -> MutableEntry:
     """Return the entry of a key; without a value it is absent."""
-    stamper = Stamper(now=NOW, next_timestamp=lambda: 7, origin=1, tombstone_lifetime=60)
-    held = None if value is ... else Entry(with_tags(encode_value(value), tags), 1, 1, ends_at)
-    return MutableEntry(b"sk", held, stamper, default_ttl=DEFAULT_TTL)
+    terms = encode([tag_term(tag) for tag in tags])
+    held = (
+        None if value is ... else Entry(1, b"sk", encode_value(value), ends_at, ends_at, 1, terms)
+    )
+    return MutableEntry(b"sk", held, NOW, default_ttl=DEFAULT_TTL)
 
 
 def run(
@@ -61,7 +65,7 @@ def test_set_drops_the_tags_of_what_it_replaces() -> None:
     stored = entry.take()
     assert stored is not None
     assert stored.value is not None
-    assert tags_of(stored.value) == []
+    assert list(stored.tags) == []
 
 
 @pytest.mark.parametrize("name", ["set", "getex", "expire"])
