@@ -143,6 +143,11 @@ class RpcEndpoint:
         assert message_type not in self._handlers, f"{message_type.__name__} has a handler already"
         self._handlers[message_type] = handler
 
+    def replace_handler(self, message_type: type, handler: Handler) -> None:
+        """Give a registered request type another handler, also on the open connections."""
+        assert message_type in self._handlers, f"{message_type.__name__} has no handler"
+        self._handlers[message_type] = handler
+
     def register_one_way(self, message_type: type[M], handler: Callable[[M, Peer], None]) -> None:
         """Handle one-way messages of one type. The handler runs on the loop, and its exceptions are logged.
 

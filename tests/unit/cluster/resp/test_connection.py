@@ -177,14 +177,14 @@ async def test_a_subscriber_that_does_not_read_is_disconnected_and_counted() -> 
     await turns()
 
     for _ in range(100):
-        channels.publish(b"news", b"x" * 50)
+        await channels.publish(b"news", b"x" * 50)
     await turns()
 
     assert setting.wire.is_aborted
     assert setting.wire.get_write_buffer_size() <= OUTPUT_MAX
     assert setting.metrics.snapshot()["resp.slow_clients"] == 1
     setting.connection.connection_lost(None)
-    assert channels.publish(b"news", b"x") == 0
+    assert await channels.publish(b"news", b"x") == 0
 
 
 async def test_a_client_listens_to_a_bounded_number_of_channels() -> None:
@@ -200,7 +200,7 @@ async def test_a_client_listens_to_a_bounded_number_of_channels() -> None:
     assert b"-ERR a client listens to 10000 channels at most" in said
     assert b"-ERR names of channels must have 1 to 256 characters" in said
     assert said.endswith(b"+RESET\r\n")
-    assert setting.shared.channels.names() == []
+    assert (await setting.shared.channels.counts()).topics == {}
 
 
 async def test_a_lost_connection_takes_its_command_with_it() -> None:
@@ -292,6 +292,7 @@ async def test_a_publisher_pays_for_its_subscribers_who_share_one_encoding() -> 
         await setting.shared.channels.subscribe(subscriber, b"news")
 
     setting.connection.data_received(b"PUBLISH news hi\r\n" * 100)
+    await turns(1)
 
     assert len(pushed) <= ROUND_STEPS
     assert pushed[0] is pushed[63]
