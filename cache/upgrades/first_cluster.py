@@ -54,6 +54,9 @@ BATCH_BYTES: Final = 2 << 20
 ITEM_BYTES: Final = 256
 """The size of an item in a batch, besides its value."""
 
+WRITE_ATTEMPTS: Final = 3
+"""Attempts at a batch, so that one slow moment does not make a long import begin again."""
+
 COPIES: Final = "offered"
 """The folder beside the importer's dumps in which it keeps those of the others."""
 
@@ -206,9 +209,12 @@ class Upgrade:
         self._remove(list(self._paths))
 
     async def _write(self, operations: Sequence[Operation[None]]) -> None:
-        for outcome in await self._backend.run_all(operations):
-            if outcome is not None:
-                raise outcome
+        for _ in range(WRITE_ATTEMPTS):
+            outcomes = zip(operations, await self._backend.run_all(operations), strict=True)
+            if not (failed := [(one, error) for one, error in outcomes if error is not None]):
+                return
+            operations = [one for one, _ in failed]
+        raise failed[0][1]
 
     async def _tell_all(self, message: EndImport) -> None:
         """Repeat a message until each member has it or has left the table."""
