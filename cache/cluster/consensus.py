@@ -9,7 +9,8 @@ from cache.cluster.consistent.caller import GroupCaller
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.group import Group
 from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.discovery.hosts import HOST, majority_of
+from cache.cluster.discovery.hosts import majority_of
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.giving_up import GivingUp
@@ -139,6 +140,6 @@ class ConsensusService:
 def _host_count(config: ClusterConfig) -> int | None:
     """Return the number of hosts that may vote, if this is the member of a host and `peers` lists each."""
     lists_hosts = (
-        (config.name or "").startswith(HOST) and config.peers and majority_of(config.peers)
+        isinstance(config.discovery, Siblings) and config.peers and majority_of(config.peers)
     )
     return len(set(config.peers)) if lists_hosts else None

@@ -121,7 +121,6 @@ class HostNode(NodeFacade["HostLog"]):
                 zone=config.zone,
                 tags=dict(config.tags),
                 votes=False,
-                replica_count=1,
             )
         ]
 

@@ -23,7 +23,6 @@ from cache.cluster.ids import VISITOR_TAG, Address, MemberId
 from cache.cluster.inspection import Inspection
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps import DistributedMap
-from cache.cluster.membership.joining import JoinRules
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.placement.coordinator import Coordinator
@@ -155,6 +154,7 @@ class Services:
             storage=context.storage,
             clock=context.environment.clock,
             scope=context.scope,
+            on_waiting=self.placement.ask_for_round,
         )
         return gate
 
@@ -207,7 +207,7 @@ def _membership(context: NodeContext) -> MembershipService:
     return MembershipService(
         config=context.config,
         finder=context.finder,
-        rules=JoinRules(needs_callback=VISITOR_TAG not in context.config.tags),
+        needs_callback=VISITOR_TAG not in context.config.tags,
         member=context.member,
         address=context.address,
         clock=context.environment.clock,

@@ -18,6 +18,8 @@ from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.hosts import source_for
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
+from cache.cluster.hosting.files import MemberFiles
+from cache.cluster.hosting.settings import runs_apart, store_place
 from cache.cluster.ids import VISITOR_TAG, format_address, parse_address
 from cache.cluster.node import Node
 from cache.cluster.opened import ClusterCache
@@ -116,23 +118,30 @@ class OnCluster:
     async def open(self, config: AppConfig, *, is_worker: bool, may_create: bool = True) -> Opened:
         """See `Location.open`."""
         source, close = self.source, None
+        settings = source if isinstance(source, ClusterConfig) else source.config
         if is_worker:
-            settings = source if isinstance(source, ClusterConfig) else source.config
             _reject_stranded_work(settings, self.name)
-        if isinstance(source, ClusterCache) and source.loop is None and not is_worker:
-            source = source.config  # The workers of this host may have its port and its folder.
+        is_relayed = _uses_host_member(settings, is_worker=is_worker)
+        is_visitor = not (is_worker or is_relayed)
+        if isinstance(source, ClusterCache) and source.loop is None and is_visitor:
+            source = settings  # Workers that start later need its port and its folder.
         if isinstance(source, ClusterConfig):
-            settings = _own_settings(source, is_worker=is_worker)
+            settings = _visitor_settings(source) if is_visitor else source
             source = self.own_cache = ClusterCache(settings, self.name)
             close = source.close
-            await source.__aenter__()  # Unlike `open`, it closes the node if it is cancelled.
-        if isinstance(source, ClusterCache):
-            await source.open()
-            source = source.node
-        member, link, network = _attach(source.work_link, self.name, is_worker=is_worker)
+        try:
+            if isinstance(source, ClusterCache):
+                # The member of a host may wait for other hosts before it serves its maps.
+                await (source._open_for_call() if is_relayed else source.open())
+                source = source.node
+            member, link, network = _attach(source.work_link, self.name, is_worker=is_worker)
+            store = RaftStore(link, self.name, member, config, close)
+        except BaseException:
+            if close is not None:
+                await close()
+            raise
         if is_worker:
             self.link = link
-        store = RaftStore(link, self.name, member, config, close)
         return Opened(member, store, link.environment, network)
 
 
@@ -147,10 +156,14 @@ def _attach(
     return member, relayed, relayed
 
 
-def _own_settings(config: ClusterConfig, *, is_worker: bool) -> ClusterConfig:
-    """Return the settings of the app's own cache. One that only submits joins beside a fixed port."""
-    if is_worker or isinstance(config.discovery, Siblings):
-        return config
+def _uses_host_member(config: ClusterConfig, *, is_worker: bool) -> bool:
+    """Return whether a process works through its host's member. A script starts one only among siblings."""
+    may_start = is_worker or isinstance(config.discovery, Siblings)
+    return runs_apart(config) and (may_start or MemberFiles(store_place(config)).is_running())
+
+
+def _visitor_settings(config: ClusterConfig) -> ClusterConfig:
+    """Return the settings of a node that only submits or inspects work. It joins beside a fixed port."""
 
     def on_free_port(address: str) -> str:
         return format_address(parse_address(address)[0], 0)

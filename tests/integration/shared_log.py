@@ -18,8 +18,6 @@ from cache.cluster.config import RaftConfig
 from cache.cluster.consistent.state.commands import LogRead, decode_response, encode
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import GroupId
-from cache.cluster.services import Services
-from cache.cluster.transport.base import Transport
 from cache.errors import IndeterminateError, NoQuorumError
 from cache.testing import MemberHandle, TestCluster
 from cache.testing.worlds.processes import ProcessesWorld
@@ -144,10 +142,9 @@ async def observer(
 class _Observer(Node):
     """A node that relays no tunnel. The cuts of a test do not apply to it, so it would bridge a split."""
 
-    def _build(self, transport: Transport) -> Services:
-        services = super()._build(transport)
-        self._rpc.detours.members = tuple
-        return services
+    async def start(self) -> None:
+        self._on_built.append(lambda built: setattr(built.context.rpc.detours, "members", tuple))
+        await super().start()
 
 
 class _Own:

@@ -59,11 +59,12 @@ class AdmissionGate:
         storage: Storage | None,
         clock: Clock,
         scope: Scope,
+        on_waiting: Callable[[], None],
     ) -> None:
         self.approvals = approvals
         self.is_waiting = False
         """Whether this node has found a cluster that has not admitted it."""
-        self.on_waiting: Callable[[], None] = lambda: None
+        self._on_waiting = on_waiting
         """Called when `is_waiting` changes."""
         self._config = config
         self._group = group
@@ -202,7 +203,7 @@ class AdmissionGate:
 
     def _set_waiting(self, *, is_waiting: bool) -> None:
         self.is_waiting = is_waiting
-        self.on_waiting()
+        self._on_waiting()
 
     async def _store(self) -> None:
         if self._storage is not None:

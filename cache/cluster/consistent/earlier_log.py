@@ -171,16 +171,25 @@ def _move_log(earlier: Path, folder: Path, link: Path) -> None:
         os.close(descriptor)
 
 
+def claim_raft_log(
+    siblings: Siblings, data_dir: str | None, peers: Sequence[str], name: str, *, has_vote: bool
+) -> None:
+    """Record that a worker uses the Raft log of its host's member, which is called `name`.
+
+    Raises:
+        UnavailableError: this host has used another log.
+    """
+    folder, link = siblings.log_folder(data_dir), siblings.log_link()
+    _reject_other_target(folder, host_link(link))
+    reject_other_folder(folder, link)
+    reject_earlier_log(folder, peers, name, has_vote=has_vote)
+
+
 def record_host_folder(folder: Path, link: Path) -> None:
     """Record that the host member runs on `folder`, whether or not anybody uses its log."""
     with suppress(OSError):  # The log reports a faulty disk itself.
         host_link(link).unlink(missing_ok=True)
         host_link(link).symlink_to(folder.resolve())
-
-
-def reject_other_host_folder(folder: Path, link: Path) -> None:
-    """Raise `UnavailableError` if a process with another `data_dir` has started the host member."""
-    _reject_other_target(folder, host_link(link))
 
 
 def _reject_other_target(folder: Path, link: Path) -> None:

@@ -14,6 +14,8 @@ from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.client.member import unpack
 from cache.cluster.client.messages import Inspect, Inspected
 from cache.cluster.cluster_events import ClusterEvent, ClusterEvents
+from cache.cluster.consistent.earlier_log import claim_raft_log
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.facade import NodeFacade
 from cache.cluster.feed import COUNT_MAX
 from cache.cluster.hosting.files import Card
@@ -109,7 +111,14 @@ class WorkerNode(NodeFacade[MemberLink]):
         return self._groups_here()
 
     def _new_groups(self) -> MemberLink:
-        return MemberLink(self.config, self._worker.request)
+        return MemberLink(self.config, self._worker.request, check=self._check_log)
+
+    def _check_log(self) -> None:
+        config = self.config
+        if isinstance(siblings := config.discovery, Siblings):
+            card = self._card()
+            name = member_name(card.member)
+            claim_raft_log(siblings, config.data_dir, config.peers, name, has_vote=card.votes)
 
     # -- what the member knows -----------------------------------------------------------------
 

@@ -53,6 +53,8 @@ class Card(msgspec.Struct, frozen=True):
     """Where other hosts reach it."""
     local: Address = Address("")
     """Where this host reaches it. Behind NAT, a host may not reach the address that it advertises."""
+    votes: bool = False
+    """Whether `peers` lists this host, which gives it a vote in the Raft groups."""
     resp_address: Address | None = None
     http_address: Address | None = None
     error: bytes = b""

@@ -95,7 +95,8 @@ class Post:
         config = config.with_changes(host=config.host or host_label())
         node = HostMember(config, place=self.files.place, dumps=dumps)
         local = format_address(local_host_of(config.bind), parse_address(config.bind)[1])
-        self.tell(member=node.id, address=reachable(config.bind, config.advertise), local=local)
+        address, votes = reachable(config.bind, config.advertise), bool(config.consistent.votes)
+        self.tell(member=node.id, address=address, local=local, votes=votes)
         return node
 
     async def _take_lock(self) -> None:

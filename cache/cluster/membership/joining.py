@@ -1,11 +1,9 @@
 """The requests with which a starting node finds its cluster. `search.py` decides when it forms one instead.
 
-A node that has found a cluster checks three conditions in turn. It searches again while one of the first two
-fails, and each of these waits has a limit.
+A node that has found a cluster checks two conditions in turn.
 
-1. The members do not show a split, if there is a `member_quorum`.
-2. A member can connect to this node (`reachability.py`).
-3. No member runs with a copy of this node's Raft logs.
+1. A member can connect to this node (`reachability.py`). While none can, it searches for a limited time.
+2. No member runs with a copy of this node's Raft logs.
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final, Protocol
 
 from cache.clock import Clock
@@ -22,7 +19,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.membership.members import Member, MemberState, member_from_record
+from cache.cluster.membership.members import Member, member_from_record
 from cache.cluster.membership.messages import (
     Looking,
     MemberRecord,
@@ -50,9 +47,6 @@ logger = GuardedLogger(__name__)
 
 EXCHANGE_TIMEOUT: Final = 3.0
 """Seconds for one push-pull, including the comparison of digests before it."""
-
-JOIN_SECONDS: Final = 2 * EXCHANGE_TIMEOUT + 1.0
-"""Seconds from a node's join request until it is a member. It waits for silent peers and for a callback."""
 
 JOIN_RETRY_INTERVAL: Final = 0.2
 
@@ -94,20 +88,11 @@ class JoinGate(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JoinRules:
-    """The conditions under which a node forms or joins a cluster. They follow from its role on its host."""
-
-    needs_callback: bool = False
-    """Whether the node joins only if a member can connect to it."""
-    has_recent_dump: Callable[[], bool] = lambda: False
-    """Returns whether this host has a recent dump of a cluster that stopped, as in a reload."""
-
-
 class Joiner:
     """Finds the cluster that one node is to join.
 
     Args:
+        needs_callback: whether the node joins only if a member can connect to it.
         swim: gets the peers of each lookup.
         refused: the addresses that have refused a connection. Each request first removes its address.
     """
@@ -116,7 +101,7 @@ class Joiner:
         self,
         *,
         config: ClusterConfig,
-        rules: JoinRules,
+        needs_callback: bool,
         swim: Swim,
         finder: Finder,
         refused: dict[Address, None],
@@ -125,7 +110,7 @@ class Joiner:
         scope: Scope,
     ) -> None:
         self._config = config
-        self._rules = rules
+        self._needs_callback = needs_callback
         self._swim = swim
         self._finder = finder
         self._refused = refused
@@ -153,38 +138,21 @@ class Joiner:
 
     def looking(self) -> Looking:
         """Return the response to another node's join request."""
-        return Looking(self.search.rank, self._rules.has_recent_dump())
+        return Looking(self.search.rank)
 
     async def _find_cluster_that_can_connect(
         self, timeout: float, now: Callable[[], float]
     ) -> list[PushPull]:
         """Return the peers' member lists once a member has connected to this node; see `reachability.py`."""
         while True:
-            responses = await self._find_healed_cluster(timeout, now)
-            if not self._rules.needs_callback:
+            responses = await self._find_cluster(timeout, now)
+            if not self._needs_callback:
                 return responses
             if responses:
                 await self._reachability.request(self._responders, _live_members(responses))
             if self._reachability.conclude_round(now(), has_cluster=bool(responses)):
                 return responses
             await asyncio.sleep(JOIN_RETRY_INTERVAL if responses else REDIAL_INTERVAL)
-
-    async def _find_healed_cluster(
-        self, timeout: float, now: Callable[[], float]
-    ) -> list[PushPull]:
-        """Return the peers' member lists. Wait up to `join_timeout` while they show a split.
-
-        This member could otherwise give the smaller side its `member_quorum`, and that side would serve its
-        old entries. It joins anyway at the end, because it may be the only route between the sides.
-        """
-        responses = await self._find_cluster(timeout, now)
-        deadline = self._clock.monotonic() + self._config.join_timeout
-        while (self._config.member_quorum or 1) > 1 and _disagree_on_a_death(responses):
-            if self._clock.monotonic() >= deadline:
-                break
-            await asyncio.sleep(JOIN_RETRY_INTERVAL)
-            responses = await self._find_cluster(timeout, now)
-        return responses
 
     async def _find_cluster(self, timeout: float, now: Callable[[], float]) -> list[PushPull]:
         """Return the peers' member lists, longest first, or an empty list if there is no cluster."""
@@ -309,15 +277,9 @@ class Joiner:
         """Raise `UnavailableError` if a peer is a running member, although none admitted this node.
 
         A second, empty cluster would miss every key and add keys that already exist. A peer that does not
-        accept the connection may not have started yet. A sibling on the only host that does not respond is
-        paused, and must not keep the application from starting. Nor must a hung peer after a reload, because
-        the entries are in the dumps. The start treats that peer as a late host.
+        accept the connection may not have started yet.
         """
-        has_recent_dump = self._rules.has_recent_dump() or any(
-            isinstance(one, Looking) and one.has_recent_dump for one in last_round.values()
-        )
-        kinds = OverloadedError if has_recent_dump else RUNNING_PEER_ERRORS
-        signs = [response for response in last_round.values() if isinstance(response, kinds)]
+        signs = [one for one in last_round.values() if isinstance(one, RUNNING_PEER_ERRORS)]
         if signs:
             raise UnavailableError(
                 f"members are running, but none admitted this one within {self._config.join_timeout:g} s "
@@ -377,16 +339,6 @@ def _live_members(responses: Sequence[PushPull]) -> list[Member]:
     """Return the members that the responses list as live, once per response."""
     known = (member_from_record(record) for response in responses for record in response.records)
     return [one for one in known if one is not None and one.live]
-
-
-def _disagree_on_a_death(responses: Sequence[PushPull]) -> bool:
-    """Return whether a member is dead in one response, and alive in another."""
-    states = {(one.id, one.state) for response in responses for one in response.records}
-    return any(
-        (member, MemberState.ALIVE) in states
-        for member, state in states
-        if state == MemberState.DEAD
-    )
 
 
 def _member_lists(responses: Sequence[Reply | CacheError]) -> list[PushPull]:

@@ -10,18 +10,16 @@ Source: Das, Gupta, Motivala, SWIM, DSN 2002, §4.2.
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.cluster.config.cluster import REPLICA_COUNT_MAX
 from cache.cluster.ids import (
     PROCESS_TAG_BYTES,
     STORE_DIGITS,
-    VISITOR_TAG,
     Address,
     MemberId,
     member_name,
@@ -74,10 +72,6 @@ class Member:
     """Whether the member may hold Raft replicas."""
     resumed_store: str = ""
     """The `store` of an earlier instance, if this one found Raft logs on its disk."""
-    has_lower_quorum: bool = False
-    """Whether the member acknowledges writes that a backup lacks, see `ClusterConfig.write_quorum`."""
-    replica_count: int = 2
-    """The member's `ClusterConfig.replica_count`. It applies to the cluster while the member coordinates."""
     lag: float = field(default=0.0, compare=False)
     """Longest stall of the member's event loop in the last minutes, in seconds. It comes from the member's
     own packets and is not part of membership updates.
@@ -126,8 +120,6 @@ class Member:
             tags=dict(self.tags),
             votes=self.votes,
             resumed_store=self.resumed_store,
-            has_lower_quorum=self.has_lower_quorum,
-            replica_count=self.replica_count,
         )
 
 
@@ -142,7 +134,6 @@ def member_from_record(record: MemberRecord) -> Member | None:
         and 0 <= record.state <= MemberState.LEFT
         and _bytes(record.resumed_store) <= STORE_DIGITS
         and 0 <= record.weight <= 1000
-        and 1 <= record.replica_count <= REPLICA_COUNT_MAX
         and 1 <= record.seniority <= SENIORITY_MAX
         and _bytes(record.host) + _bytes(record.zone) + _bytes(*record.tags, *record.tags.values())
         <= DESCRIPTION_BYTES_MAX
@@ -162,8 +153,6 @@ def member_from_record(record: MemberRecord) -> Member | None:
         tags=record.tags,
         votes=record.votes,
         resumed_store=record.resumed_store,
-        has_lower_quorum=record.has_lower_quorum,
-        replica_count=record.replica_count,
     )
 
 
@@ -339,8 +328,3 @@ class MemberList:
         self.local = replace(self.local, **changes)  # type: ignore[arg-type]  # field names by caller
         self._members[self.local.id] = self.local
         return self.local
-
-
-def quorum_count(members: Iterable[Member]) -> int:
-    """Return how many of these members count towards `member_quorum`."""
-    return sum(VISITOR_TAG not in member.tags for member in members)

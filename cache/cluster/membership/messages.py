@@ -1,4 +1,4 @@
-"""The stream messages of membership: probes, and comparisons of member lists and clocks. Pure."""
+"""The stream messages of membership: probes, and comparisons of member lists. Pure."""
 
 from __future__ import annotations
 
@@ -26,8 +26,6 @@ class MemberRecord(WireMessage, frozen=True):
     tags: dict[str, str]
     votes: bool = True
     resumed_store: str = ""
-    has_lower_quorum: bool = False
-    replica_count: int = 2
 
 
 class PushPull(WireMessage, frozen=True, tag=20):
@@ -42,8 +40,6 @@ class Looking(WireMessage, frozen=True, tag=120):
 
     member: str
     """The responder's rank, which is its id with an optional prefix; see `Search.rank`."""
-    has_recent_dump: bool = False
-    """See `JoinRules.has_recent_dump`."""
 
 
 class CallBack(WireMessage, frozen=True, tag=23):

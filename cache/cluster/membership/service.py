@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -24,14 +23,12 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.joining import (
     EXCHANGE_TIMEOUT,
-    JOIN_SECONDS,
     REDIAL_INTERVAL,
     Joiner,
     JoinGate,
-    JoinRules,
 )
 from cache.cluster.membership.lag import to_tenths
-from cache.cluster.membership.members import Member, MemberState, quorum_count
+from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.messages import (
     CompareMembers,
     MemberRecord,
@@ -53,7 +50,6 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
-from cache.cluster.membership.standing import Standing
 from cache.cluster.membership.swim import Swim
 from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
@@ -94,15 +90,9 @@ WARNINGS: Final = (
 )
 """Events that need an operator's attention."""
 
-FAILURES: Final = ("member.suspect", "member.dead", "member.refuting")
-"""Events after which this member may be on one side of a split."""
-
 
 class MembershipService:
     """Maintains the member list: joins the cluster, detects failures and leaves."""
-
-    failure_noted_at = -math.inf
-    """The instant of the last event in `FAILURES`."""
 
     def __init__(
         self,
@@ -117,7 +107,7 @@ class MembershipService:
         metrics: Metrics,
         scope: Scope,
         finder: Finder | None = None,
-        rules: JoinRules | None = None,
+        needs_callback: bool = False,
     ) -> None:
         self._config = config
         self._finder = finder if finder is not None else Finder(config, metrics)
@@ -147,15 +137,13 @@ class MembershipService:
         self._unknown_until: dict[MemberId, float] = {}
         """Unknown senders that were dialled, and when each may be dialled again."""
         self._refused: dict[Address, None] = {}
-        self._joining_until: dict[MemberId, float] = {}
-        """Nodes that have requested to join, and until when each is expected."""
         self._in_sync: set[Address] = set()
         """The addresses that have reported an equal member list since the members last changed."""
         self._disconnected: set[Address] = set()
         """The peers whose links have broken since they last reported an equal member list."""
         self._joiner = Joiner(
             config=config,
-            rules=rules or JoinRules(),
+            needs_callback=needs_callback,
             swim=self._swim,
             finder=self._finder,
             refused=self._refused,
@@ -184,13 +172,10 @@ class MembershipService:
         """Return the live members, oldest first, this one included."""
         return self._swim.view.members.live()
 
-    def standing(self) -> Standing:
-        """Return whether this member serves now, and why not."""
-        return Standing(
-            quorum_count=quorum_count(self.members()),
-            member_quorum=1,
-            awaits_approval=self.gate is not None and self.gate.is_waiting,
-        )
+    @property
+    def awaits_approval(self) -> bool:
+        """Whether this member has found a cluster that has not admitted it."""
+        return self.gate is not None and self.gate.is_waiting
 
     def local(self) -> Member:
         """Return the record of this member."""
@@ -208,22 +193,9 @@ class MembershipService:
         """Return `peers` and this member's address, or nothing if no address at all has been named."""
         return (*self.peers(), self.local().address) if self._swim.peers else ()
 
-    def joiners(self) -> dict[MemberId, float]:
-        """Return the nodes that have just requested to join, with the instant until which each may."""
-        now = self._clock.monotonic()
-        return {one: until for one, until in self._joining_until.items() if now < until}
-
-    def dead_members(self) -> list[Member]:
-        """Return the members that were declared dead, without those that have left."""
-        return [one for one in self._swim.view.members.all() if one.state is MemberState.DEAD]
-
     def dead_addresses(self, listed: Collection[MemberId]) -> list[Address]:
         """Return the addresses of dead members; see `MemberList.dead_addresses`."""
         return self._swim.view.members.dead_addresses(listed)
-
-    def addresses(self) -> dict[Address, None]:
-        """Return the addresses of all known members, including dead ones."""
-        return dict.fromkeys(member.address for member in self._swim.view.members.all())
 
     def names(self) -> list[str]:
         """Return the names of all known members, including dead ones."""
@@ -279,13 +251,6 @@ class MembershipService:
             recent[sender] = now + EXCHANGE_TIMEOUT
             self._start_exchange(source)
 
-    def has_ended(self, member: MemberId) -> bool:
-        """Return whether a member has left, or is dead and its port has refused a connection."""
-        known = self.member(member)
-        if known is None or known.live:
-            return False
-        return known.state is MemberState.LEFT or known.address in self._refused
-
     def report_refused(self, address: Address) -> None:
         """Report a refused connection, which is evidence that the member at `address` is gone."""
         self._refused[address] = None
@@ -331,20 +296,6 @@ class MembershipService:
         if max(gossip.rejoin_interval, gossip.probe_interval) > REDIAL_INTERVAL:
             self._scope.spawn(self._redial_peers(), name="redial_peers")
         return not any(lists)
-
-    async def meet(self, addresses: Sequence[Address]) -> None:
-        """Exchange member lists with the members at these addresses. Those that fail are skipped."""
-        await asyncio.gather(*map(self._exchange, addresses))
-        self._driver.flush()
-
-    async def meet_peers(self, addresses: Sequence[Address]) -> None:
-        """Exchange member lists with the discovery's current peers, and with the nodes at `addresses`."""
-        own, known = self.local().address, dict.fromkeys((*self.peers(), *addresses))
-        # A slow lookup must not delay the known addresses.
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self.meet([one for one in known if one != own]))
-            found = await self._finder.find()
-            await self.meet([one for one in found if one != own and one not in known])
 
     async def _keep_looking(self) -> None:
         """Repeat the lookup until shutdown. SWIM contacts the peers that are not members."""
@@ -420,8 +371,6 @@ class MembershipService:
                 self._metrics.counter(event).add()
                 level = logging.WARNING if event in WARNINGS else logging.INFO
                 logger.log(level, "%s member=%s by=%s", event, member, self.local().id)
-                if event in FAILURES:
-                    self.failure_noted_at = self._clock.monotonic()
                 for listener in self.note_listeners:
                     listener(event, member)
 
@@ -511,9 +460,6 @@ class MembershipService:
         if not self._may_exchange(peer):
             self._metrics.counter("member.not_admitted").add()
             return JoinVerdict("foreign")
-        if message.join and peer.member is not None:
-            self._joining_until = self.joiners()
-            self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
             return self._joiner.looking()
         if not self._joined:
@@ -527,7 +473,6 @@ class MembershipService:
 
 def _local_member(config: ClusterConfig, member: MemberId, address: Address) -> Member:
     """Return this member's first record."""
-    needs_all = config.write_quorum in (None, config.replica_count)
     return Member(
         id=member,
         address=address,
@@ -536,6 +481,4 @@ def _local_member(config: ClusterConfig, member: MemberId, address: Address) -> 
         zone=config.zone,
         tags=config.tags,
         votes=config.data if config.consistent.votes is None else config.consistent.votes,
-        has_lower_quorum=config.data and not needs_all,
-        replica_count=config.replica_count,
     )

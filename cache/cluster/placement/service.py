@@ -31,6 +31,8 @@ logger = GuardedLogger(__name__)
 WITNESSES: Final = 7
 """The oldest members grant a lease to everybody, so that a small cluster can tell deaths from splits."""
 
+UNAPPROVED: Final = "the member waits for approval to join (`cache approve`)"
+
 
 class Holder(Protocol):
     """The part of a member that has its replicas."""
@@ -190,6 +192,8 @@ class Placement:
     def _on_commit(self, message: Commit, peer: Peer) -> Reply:
         self._require_member(peer)
         standing, before, refusal = self.standing, self.standing.effective, self.standing.refusal
+        if self._membership.awaits_approval:  # It began alone, and the real cluster has found it.
+            message = replace(message, refusal=UNAPPROVED)
         if not standing.commit(message):
             raise NotOwnerError("another round has overtaken this one")
         if standing.refusal is not None:

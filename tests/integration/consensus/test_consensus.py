@@ -37,10 +37,11 @@ async def test_three_members_found_one_group(cluster: TestCluster) -> None:
 @cluster_test("simulated", "sockets", size=3)
 async def test_a_group_is_founded_when_it_is_first_used(cluster: TestCluster) -> None:
     """An unused group causes no messages. The first use on any member creates it."""
+    await cluster.wait_for_convergence()
+    before = [(await one.inspect("stats"))["rpc.one_way_sent"] for one in cluster.members]
     await cluster.sleep(3.0)
     assert [] == await uuids(cluster)
-    for member in cluster.members:
-        assert 0 == (await member.inspect("stats"))["rpc.one_way_sent"]
+    assert before == [(await one.inspect("stats"))["rpc.one_way_sent"] for one in cluster.members]
 
     assert 1 == await Counter(cluster, 2).add()
     assert ["m0", "m1", "m2"] == await voters_of(cluster, 3)

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from random import Random
 from typing import Any, NoReturn
-from unittest.mock import patch
 
 import pytest
 
@@ -187,16 +186,6 @@ async def test_a_member_is_queued_before_an_absent_peer(net: Net) -> None:
     a._start_exchange(C.address)
 
     assert [C.address, E.address] == list(a._queued)
-
-
-async def test_the_last_known_peers_are_met_although_the_lookup_finds_nobody(net: Net) -> None:
-    a, _ = await net.start(A, peers=(B.address,))
-    await net.start(B)
-
-    with patch.object(a._finder, "find", return_value=[]):
-        await a.meet_peers([])
-
-    assert [B.address] == a.other_addresses()
 
 
 async def test_an_exchange_that_fails_is_over(net: Net) -> None:

@@ -13,7 +13,6 @@ from cache.cluster.membership.suspicion import (
     remaining_suspicion,
     suspicion_timeout,
 )
-from cache.cluster.partitions.stalls import STALL_LIMIT
 
 FIRST, SECOND, THIRD, FOURTH, FIFTH = (MemberId(f"{name}#1") for name in "abcde")
 
@@ -143,7 +142,3 @@ def test_awareness_of_one_is_plain_swim() -> None:
     awareness.add(5)
 
     assert 0 == awareness.score
-
-
-def test_the_shortest_suspicion_outlasts_the_reads_of_a_stalled_owner() -> None:
-    assert suspicion_timeout(1, 2, 0.001) > STALL_LIMIT
