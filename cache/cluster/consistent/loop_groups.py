@@ -47,6 +47,7 @@ class LoopGroups(ABC, Generic[G]):
         self.config = config
         self._clock = clock
         self._check = check
+        self._is_closing = False
         self._scope, self._guard = Scope("consistent"), LoopGuard(config.cluster_name)
         self._names = group_names(config.consistent.groups)
         self._groups: dict[str, G] = {name: self._make_group(name) for name in self._names}
@@ -62,6 +63,10 @@ class LoopGroups(ABC, Generic[G]):
     def has_ended(self) -> bool:
         """Whether the groups have closed, or can no longer run."""
         return self._keeper.done() or self._loop.is_closed()
+
+    @property
+    def _is_loop_ending(self) -> bool:
+        return bool(self._keeper.cancelling()) and not self._is_closing
 
     @abstractmethod
     def _make_group(self, name: str) -> G:
@@ -100,6 +105,7 @@ class LoopGroups(ABC, Generic[G]):
 
     async def close(self) -> None:
         """Close the sessions, which releases their locks. It works in any thread, under both drivers."""
+        self._is_closing = True
         deadline = SystemClock.monotonic() + 2 * CLOSE_TIMEOUT
         blocks_loop = await is_blocking() and running_loop() is self._loop
         with suppress(RuntimeError):  # The loop is closed.

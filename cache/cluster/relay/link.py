@@ -12,12 +12,14 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.caller import GroupCaller
 from cache.cluster.consistent.loop_groups import LoopGroups
 from cache.cluster.environment import Environment
+from cache.cluster.ids import Address
 from cache.cluster.raft.directory import request_timeout
 from cache.cluster.raft.route import LongPolls
 from cache.cluster.raft.status import GroupInfo
 from cache.cluster.relay.messages import GiveUpGroup
 from cache.cluster.relay.route import RelayedRoute, Send
 from cache.cluster.system import system_environment
+from cache.cluster.wire.registry import Reply, Request
 from cache.features.drivers import drive
 
 GIVE_UP_ROUNDS: Final = 5
@@ -49,7 +51,7 @@ class MemberLink(LoopGroups[GroupCaller]):
     def _make_group(self, name: str) -> GroupCaller:
         return GroupCaller(
             name,
-            route=RelayedRoute(name, self.send, self._scope),
+            route=RelayedRoute(name, self._send_for_group, self._scope),
             polls=self._polls,
             guard=self._guard,
             config=self.config,
@@ -58,11 +60,19 @@ class MemberLink(LoopGroups[GroupCaller]):
             scope=self._scope,
         )
 
-    def _info(self) -> dict[str, GroupInfo]:
-        async def inspect() -> object:
-            return await self.send(None, Inspect("consensus"), self.config.operation_timeout)
+    async def _send_for_group(self, to: Address | None, request: Request, timeout: float) -> Reply:
+        if self._is_loop_ending:  # Its connections have closed, and nothing would close a new one.
+            return self._send_blocking(request, timeout)
+        return await self.send(to, request, timeout)
 
-        reply = drive(inspect())
+    def _send_blocking(self, request: Request, timeout: float) -> Reply:
+        async def send() -> Reply:
+            return await self.send(None, request, timeout)
+
+        return drive(send())
+
+    def _info(self) -> dict[str, GroupInfo]:
+        reply = self._send_blocking(Inspect("consensus"), self.config.operation_timeout)
         assert isinstance(reply, Inspected)
         return msgspec.msgpack.decode(reply.result, type=dict[str, GroupInfo])
 
