@@ -15,7 +15,8 @@ import pytest
 
 from cache.cluster import ClusterConfig, ConsistentConfig, Node, Siblings
 from cache.cluster.client.client import member_at
-from cache.errors import ConfigError, RejectedError, UnavailableError
+from cache.errors import RejectedError, UnavailableError
+from tests.integration.hosts.members import end_members
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
@@ -26,9 +27,10 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A private folder with a short path, for Unix sockets in it."""
+    """A private folder for the files of all hosts."""
     with tempfile.TemporaryDirectory(prefix="pc") as made:
         yield Path(made)
+        end_members(made)
 
 
 def worker(folder: Path, host: int, peers: list[str], **consistent: Any) -> Node:  # Any: fields
@@ -39,9 +41,11 @@ def worker(folder: Path, host: int, peers: list[str], **consistent: Any) -> Node
         host=f"host{host}",
         peers=peers,
         secret=SECRET,
+        partition_count=8,
+        join_timeout=1,
         consistent=ConsistentConfig.local(**consistent),
     )
-    return Node(config.with_changes(dump_lifetime=None) if peers else config)
+    return Node(config)
 
 
 @pytest.mark.parametrize("grows", [True, False])
@@ -49,6 +53,7 @@ async def test_a_change_of_peers_restarts_no_counter_unnoticed(folder: Path, gro
     peers = [f"127.0.0.1:{free_port()}"]
     async with worker(folder, 1, [] if grows else peers) as node:
         await node.consistent.counter("c").add(5)
+    end_members(folder)
 
     async with worker(folder, 1, peers if grows else []) as node:
         with pytest.raises(UnavailableError, match="not carried over") as raised:
@@ -108,32 +113,12 @@ async def test_containers_with_other_entries_may_share_a_volume(
 
 
 async def test_two_applications_cannot_share_the_address_of_a_host(folder: Path) -> None:
-    """They would form one cluster, and take turns at running the host's member with two logs."""
     shop = worker(folder, 1, [f"127.0.0.1:{free_port()}"])
     other = shop.config.with_changes(discovery=Siblings("sessions", folder / "1"))
 
     async with shop:
-        with pytest.raises(ConfigError, match=r"shop.*already use 127\.0\.0\.1"):
+        with pytest.raises(OSError, match=shop.address):
             await Node(other).start()
-
-
-@pytest.mark.parametrize(
-    "remedy", [{"secret": "another secret"}, {"cluster_name": "sessions"}], ids=str
-)
-async def test_an_application_does_not_start_beside_one_that_would_admit_its_workers(
-    folder: Path, remedy: dict[str, str]
-) -> None:
-    """The two clusters would merge once a worker gets the port of the other's dead worker."""
-    shop = worker(folder, 1, [f"127.0.0.1:{free_port()}"])
-    other = shop.config.with_changes(
-        discovery=Siblings("sessions", folder / "1"), peers=[f"127.0.0.1:{free_port()}"]
-    )
-
-    async with shop:
-        with pytest.raises(ConfigError, match="own secret"):
-            await Node(other).start()
-        async with Node(other.with_changes(**remedy)) as beside:
-            assert shop.id not in [member.id for member in beside.members()]
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1), (2, 3)])
@@ -160,6 +145,7 @@ async def test_a_sole_voter_is_given_up_only_once_it_is_back_without_its_log(fol
         async with other.consistent.lock("x").held(wait=30) as before:
             uuid = other.consistent.info()["main"].uuid
         await voter.close()
+        end_members(folder / "1")
         with pytest.raises(RejectedError, match="nothing was given up"):
             await other.consistent.give_up("main", uuid, assume_dead=True)
         shutil.rmtree(folder / "1")

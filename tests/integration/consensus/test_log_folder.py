@@ -11,16 +11,26 @@ import cache
 from cache.cluster import ClusterConfig, Node, Siblings
 from cache.durable import App
 from cache.errors import UnavailableError
+from tests.integration.hosts.members import end_members
 from tests.ports import free_port
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _members(tmp_path):
+    yield
+    end_members(tmp_path)
 
 
 async def test_an_app_does_not_store_its_work_outside_its_data_dir(tmp_path: Path) -> None:
-    """The cache starts first and runs the host's member, whose log a reboot would remove."""
+    """The cache has used the host's log first, in a folder that a reboot would remove."""
     url = (
         f"cluster://siblings/shop?directory={tmp_path}/run&peers=127.0.0.1:{free_port()}"
-        "&secret=a-secret-of-this-test&partition_count=8"
+        "&secret=a-secret-of-this-test&partition_count=8&join_timeout=1"
     )
-    async with cache.open(url):
+    async with cache.open(url) as shop:
+        await shop.node.consistent.counter("orders").add()
         with pytest.raises(UnavailableError, match="the same `data_dir`"):
             async with App(f"{url}&data_dir={tmp_path}/disk"):
                 pass
@@ -34,6 +44,7 @@ async def test_a_sibling_without_data_dir_runs_the_host_member_on_the_log_in_use
         peers=(f"127.0.0.1:{free_port()}",),
         secret="a-secret-of-this-test",
         partition_count=8,
+        join_timeout=1,
         operation_timeout=30,
     )
     durable = plain.with_changes(data_dir=str(tmp_path / "disk"))
@@ -52,6 +63,7 @@ async def test_the_log_can_be_moved_to_the_folder_that_the_error_names(tmp_path:
         peers=(f"127.0.0.1:{free_port()}",),
         secret="a-secret-of-this-test",
         partition_count=8,
+        join_timeout=1,
         operation_timeout=30,
     )
     durable = plain.with_changes(data_dir=str(tmp_path / "disk"))
@@ -61,6 +73,7 @@ async def test_the_log_can_be_moved_to_the_folder_that_the_error_names(tmp_path:
         with pytest.raises(UnavailableError, match="change of `data_dir`"):
             await node.consistent.counter("orders").get()
 
+    end_members(tmp_path)
     shutil.move(siblings.log_folder(None), siblings.log_folder(durable.data_dir))
 
     async with Node(durable) as node:
