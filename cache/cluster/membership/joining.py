@@ -48,6 +48,9 @@ logger = GuardedLogger(__name__)
 EXCHANGE_TIMEOUT: Final = 3.0
 """Seconds for one push-pull, including the comparison of digests before it."""
 
+JOIN_SECONDS: Final = 2 * EXCHANGE_TIMEOUT + 1.0
+"""Seconds from a node's join request until it is a member. It waits for silent peers and for a callback."""
+
 JOIN_RETRY_INTERVAL: Final = 0.2
 
 SEARCH_WARNING_DELAY: Final = 10.0

@@ -23,6 +23,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
 from cache.cluster.membership.joining import (
     EXCHANGE_TIMEOUT,
+    JOIN_SECONDS,
     REDIAL_INTERVAL,
     Joiner,
     JoinGate,
@@ -137,6 +138,8 @@ class MembershipService:
         self._unknown_until: dict[MemberId, float] = {}
         """Unknown senders that were dialled, and when each may be dialled again."""
         self._refused: dict[Address, None] = {}
+        self._joining_until: dict[MemberId, float] = {}
+        """Nodes that have requested to join, and until when each is expected."""
         self._in_sync: set[Address] = set()
         """The addresses that have reported an equal member list since the members last changed."""
         self._disconnected: set[Address] = set()
@@ -192,6 +195,11 @@ class MembershipService:
     def listed(self) -> tuple[Address, ...]:
         """Return `peers` and this member's address, or nothing if no address at all has been named."""
         return (*self.peers(), self.local().address) if self._swim.peers else ()
+
+    def joiners(self) -> dict[MemberId, float]:
+        """Return the nodes that have just requested to join, with the instant until which each may."""
+        now = self._clock.monotonic()
+        return {one: until for one, until in self._joining_until.items() if now < until}
 
     def dead_addresses(self, listed: Collection[MemberId]) -> list[Address]:
         """Return the addresses of dead members; see `MemberList.dead_addresses`."""
@@ -460,6 +468,9 @@ class MembershipService:
         if not self._may_exchange(peer):
             self._metrics.counter("member.not_admitted").add()
             return JoinVerdict("foreign")
+        if message.join and peer.member is not None:
+            self._joining_until = self.joiners()
+            self._joining_until[peer.member] = self._clock.monotonic() + JOIN_SECONDS
         if not self._joined and message.join:
             return self._joiner.looking()
         if not self._joined:

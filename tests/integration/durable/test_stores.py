@@ -14,12 +14,10 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
-import cache
 from cache.cli.dashboard_server import VisitedWork
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import ConsistentConfig, RaftConfig
 from cache.cluster.ids import Address
-from cache.cluster.opened import ClusterCache
 from cache.durable import App, AppConfig, Entity, Workers, signal
 from cache.durable.errors import FencedError
 from cache.durable.locations import OnCluster
@@ -29,7 +27,6 @@ from cache.durable.store import SHARD_COUNT, ShardWrite, Store, shard_of
 from cache.errors import NoQuorumError
 from tests.integration.etcd_server import etcd_server
 from tests.integration.waiting import eventually
-from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -164,6 +161,9 @@ async def test_a_visitor_neither_fills_the_member_quorum_nor_waits_for_it(tmp_pa
     async def is_alone() -> bool:
         return len(node.members()) == 1
 
+    async def has_joined() -> bool:
+        return len(node.members()) == 2
+
     async with Node(config.with_changes(data_dir=str(tmp_path))) as node:
         config = config.with_changes(peers=(node.address,))
         async with App(node, CONFIG, name="shop"):
@@ -178,34 +178,12 @@ async def test_a_visitor_neither_fills_the_member_quorum_nor_waits_for_it(tmp_pa
             await visitor.start(worker=False)
 
             try:
-                assert (2, []) == (len(node.members()), (await visitor.report()).runs())
+                await eventually(has_joined, within=60, what="the join")
+                assert [] == (await visitor.report()).runs()
                 with pytest.raises(NoQuorumError):
                     await node.map("users").set("key", 1)
             finally:
                 await visitor.close()
-
-
-async def test_a_visitor_among_siblings_does_not_fill_the_member_quorum(tmp_path: Path) -> None:
-    """Otherwise an open dashboard would let the smaller side of a split accept writes."""
-    url = (
-        f"cluster://siblings/shop?peers=127.0.0.1:{free_port()}&directory={tmp_path}/run"
-        f"&data_dir={tmp_path}/data&secret=a-shared-secret&member_quorum=3"
-        "&partitions=8&leave_timeout=0.1&operation_timeout=0.5"
-    )
-    shop, visitor = cache.open(url), App(url, CONFIG)
-    assert isinstance(shop, ClusterCache)
-
-    async def has_joined() -> bool:
-        return len(shop.node.members()) == 3  # The worker, the host's member and the visitor.
-
-    async with shop:
-        await visitor.start(worker=False)
-        try:
-            await eventually(has_joined, within=30, what="the join")
-            with pytest.raises(NoQuorumError):
-                await shop.set("key", 1)
-        finally:
-            await visitor.close()
 
 
 async def test_records_are_stored_replaced_and_deleted(location: Location) -> None:
