@@ -22,7 +22,10 @@ from typing import Any, Final
 
 import aiohttp
 
+from cache.cluster.ids import format_address
+from tests.integration.hosts.members import end_members
 from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 EXAMPLE: Final = ROOT / "examples" / "deploy"
@@ -75,6 +78,7 @@ class Container:
     process: asyncio.subprocess.Process
     home: Path
     environment: Mapping[str, str]
+    ports: Mapping[int, int]
 
     def log(self) -> str:
         return (self.home / "log").read_text()
@@ -82,7 +86,7 @@ class Container:
     async def execute(self, command: Sequence[str]) -> tuple[int, str]:
         """Run another command in this container; return its exit code and output."""
         process = await asyncio.create_subprocess_exec(
-            *(localized(word, self.address) for word in command),
+            *(localized(word, self.address, self.ports) for word in command),
             env=self.environment,
             cwd=self.home,
             stdout=subprocess.PIPE,
@@ -94,8 +98,9 @@ class Container:
     async def request(self, method: str, path: str, port: int = 8000) -> tuple[int, str]:
         """Return the status and the body; the status is 0 without a connection."""
         assert self.process.returncode is None, self.log()
+        url = f"http://{format_address(self.address, self.ports.get(port, port))}{path}"
         with suppress(aiohttp.ClientError):
-            async with aiohttp.request(method, f"http://{self.address}:{port}{path}") as response:
+            async with aiohttp.request(method, url) as response:
                 return response.status, await response.text()
         return 0, ""
 
@@ -109,14 +114,17 @@ class Container:
         await eventually(has_answered, within=PATIENCE, what=f"{status} at {path}", interval=0.1)
 
     async def stop(self) -> int:
-        """Send SIGTERM, and return the exit code."""
+        """Send SIGTERM to the first process, and return its exit code. The others end with it."""
         self.process.terminate()
-        return await asyncio.wait_for(self.process.wait(), PATIENCE)
+        code = await asyncio.wait_for(self.process.wait(), PATIENCE)
+        end_members(self.home)
+        return code
 
     async def kill(self) -> None:
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         await self.process.wait()
+        end_members(self.home)
 
 
 class Network:
@@ -145,27 +153,31 @@ class Network:
     ) -> Container:
         home = self._folder / str(len(self.containers))
         home.mkdir(mode=0o700)
+        # IPv6 has a single loopback address, on which other programs may have these ports.
+        ports = {port: free_port() for port in (7400, 7480, 8000) if address == "::1"}
         for file in (self._image / "app").glob("*.py"):
             shutil.copy(file, home)
         environment = {
             "PATH": f"{self._image}/bin:{os.environ['PATH']}",
             "SERVICE_NAMES": str(self._folder / "names"),
             **dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(home)),
-            **{name: localized(value, address) for name, value in variables.items()},
+            **{name: localized(value, address, ports) for name, value in variables.items()},
         }
         with (home / "log").open("wb") as log:
             process = await asyncio.create_subprocess_exec(
-                *(localized(word, address) for word in command),
+                *(localized(word, address, ports) for word in command),
                 env=environment,
                 cwd=home,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
             )
-        self.containers.append(Container(address, process, home, environment))
+        self.containers.append(Container(address, process, home, environment, ports))
         return self.containers[-1]
 
 
-def localized(text: str, address: str) -> str:
-    """Replace a container's wildcard and loopback addresses by the one that stands for its network."""
-    return re.sub(r"\b(0\.0\.0\.0|127\.0\.0\.1)\b", address, text)
+def localized(text: str, address: str, ports: Mapping[int, int]) -> str:
+    """Replace a container's wildcard and loopback addresses, and its ports, by those that stand for them."""
+    for port, other in ports.items():
+        text = re.sub(rf"\b{port}\b", str(other), text)
+    return re.sub(r"\b(0\.0\.0\.0|127\.0\.0\.1)\b|(?<=\[)::(?=\])", address, text)

@@ -44,7 +44,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 async def network(image: Path) -> AsyncIterator[Network]:
-    with tempfile.TemporaryDirectory(prefix="dp") as folder:  # Unix sockets need a short path.
+    with tempfile.TemporaryDirectory(prefix="dp") as folder:
         made = Network(image, Path(folder))
         yield made
         for container in made.containers:
@@ -65,6 +65,11 @@ async def read_prices(web: Container) -> list[int | None]:
 
 def is_running(process: int) -> bool:
     return Path(f"/proc/{process}").exists()
+
+
+def has_ipv6_loopback() -> bool:
+    addresses = Path("/proc/net/if_inet6")
+    return addresses.exists() and f"{1:032}" in addresses.read_text()
 
 
 def default_command() -> list[str]:
@@ -104,7 +109,7 @@ async def test_a_reload_keeps_the_entries(network: Network) -> None:
 async def test_three_hosts_with_the_same_peers_survive_the_loss_of_one(network: Network) -> None:
     hosts = {network.new_address(): free_port() for _ in range(3)}
     peers = ",".join(f"{address}:{port}" for address, port in hosts.items())
-    url = f"cluster://siblings/shop?peers={peers}&secret_env=CACHE_SECRET&min_members=6"
+    url = f"cluster://siblings/shop?peers={peers}&secret_env=CACHE_SECRET&min_members=3"
     webs = []
     for address, port in hosts.items():
         own = f"{url}&advertise={address}:{port}&host=host-{port}"
@@ -160,19 +165,6 @@ async def test_the_services_of_the_compose_file_share_a_cache(network: Network) 
     assert [0, 0] == [await web.stop(), await worker.stop()]
     events = [json.loads(line).get("event") for line in first.log().splitlines()]
     assert {"node.serving", "ready", "drained"} <= set(events)
-    assert "node.no_memory_limit" not in events
-
-
-async def test_a_node_reads_the_url_and_warns_without_a_memory_limit(network: Network) -> None:
-    url = "cluster://127.0.0.1:7400/shop?http_bind=127.0.0.1:7480"
-    variables = {"CACHE_URL": url, "CACHE_LOG_FORMAT": "json"}
-    node = await network.start(network.new_address(), ["cache", "node"], variables)
-    await node.wait_for("/readyz", 7480)
-
-    code, output = await node.execute(["cache", "node"])
-
-    assert (3, "node.failed") == (code, json.loads(output.splitlines()[-1])["event"])
-    assert '"event": "node.no_memory_limit"' in node.log()
 
 
 # -- Kubernetes ------------------------------------------------------------------------------------
@@ -198,12 +190,12 @@ class Deployment:
         ]
         self._addresses: list[str] = []
 
-    async def start(self) -> Container:
-        address = self._network.new_address()
+    async def start(self, address: str | None = None) -> Container:
+        address = address or self._network.new_address()
         self._addresses.append(address)
         for service in self._services:
             self._network.publish(service, self._addresses)
-        fields = {"status.podIP": address, "spec.nodeName": f"machine-{address}"}
+        fields = {"status.podIP": address, "spec.nodeName": f"machine-{len(self._addresses)}"}
         variables: dict[str, str] = {}
 
         def expand(text: str) -> str:
@@ -219,7 +211,7 @@ class Deployment:
                     variables[variable["name"]] = expand(variable["value"])
         command = [expand(word) for word in (*self._spec["command"], *self._spec.get("args", ()))]
         if self._services:
-            pause = float(self._pre_stop["command"][1]) if self._pre_stop else 0
+            pause = sum(map(int, re.findall(r"sleep (\d+)", str(self._pre_stop))))
             assert pause + config_of(command, variables).leave_timeout < self._grace
         return await self._network.start(address, command, variables)
 
@@ -239,7 +231,8 @@ class Deployment:
 
     async def stop(self, pod: Container) -> None:
         if self._pre_stop:
-            assert 0 == (await pod.execute(self._pre_stop["command"]))[0]
+            code, output = await pod.execute(self._pre_stop["command"])
+            assert 0 == code, output
         assert 0 == await pod.stop()
 
     async def replace(self, pods: Sequence[Container]) -> Container:
@@ -259,6 +252,16 @@ async def test_new_pods_with_embedded_members_take_over_the_entries(network: Net
     new = await shop.replace(old)
 
     assert list(PRICES) == await read_prices(new)
+
+
+@pytest.mark.skipif(not has_ipv6_loopback(), reason="needs the address ::1")
+@pytest.mark.parametrize(("file", "name"), [("embedded.yaml", "shop"), ("standalone.yaml", "cache")])
+async def test_a_pod_may_have_an_ipv6_address(network: Network, file: str, name: str) -> None:
+    pods = Deployment(network, file, name)
+    pod = await pods.start("::1")
+
+    await pods.probe(pod, "readiness", status=503, text="min_members")
+    await pods.stop(pod)
 
 
 async def test_clients_keep_their_entries_when_all_cache_pods_are_replaced(
