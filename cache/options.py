@@ -172,6 +172,11 @@ def or_none(option: Option) -> Option:
     )
 
 
+def unbracket_ipv4(address: str) -> str:
+    """Return `1.2.3.4:5` for `[1.2.3.4]:5`, which a template for both address families produces."""
+    return re.sub(r"^\[([0-9.]+)\]", r"\1", address)
+
+
 def split_url(url: str) -> SplitResult:
     """Return the parts of a URL.
 
@@ -181,9 +186,7 @@ def split_url(url: str) -> SplitResult:
     # Since CVE-2025-0938, `urlsplit` rejects a list of hosts with an IPv6 address. So it gets one at a time.
     hosts = re.split("[/?#]", url.partition("://")[2])[0]
     try:
-        # It also rejects an IPv4 address in brackets, which a template for both families produces.
-        plain = re.sub(r"\[([0-9.]+)\]", r"\1", hosts)
-        places = [urlsplit(f"//{place}") for place in plain.split(",")]
+        places = [urlsplit(f"//{unbracket_ipv4(place)}") for place in hosts.split(",")]
         _ = [place.port for place in places]  # Raises if a port is invalid.
         parts = urlsplit(url.replace(f"://{hosts}", "://host", 1))
         parts = parts._replace(netloc=",".join(place.netloc for place in places))

@@ -10,6 +10,8 @@ from urllib.parse import urlencode
 
 import click
 
+from cache.options import unbracket_ipv4
+
 if TYPE_CHECKING:
     from cache.store.folder import Place
 
@@ -151,7 +153,7 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
         if directory and not app:
             raise click.UsageError("--directory needs --app, the name of the application")
         target = Target(
-            at=at,
+            at=unbracket_ipv4(at),
             cluster_name=cluster_name,
             secret=secret,
             timeout=timeout,

@@ -149,7 +149,7 @@ async def test_the_services_of_the_compose_file_share_a_cache(network: Network) 
     first, check = await up("cache1"), services["cache1"]["healthcheck"]["test"][1:]
     await first.wait_for("/readyz", 7480, status=503, text="min_members")
     assert 1 == (await first.execute(check))[0]
-    assert (1, "not ready: missing_members=1\n") == await first.execute(
+    assert (1, "not ready: 1 of 2 members have joined (min_members)\n") == await first.execute(
         ["cache", "ready", "--at", "cache1:7400"]
     )
     for node in (first, await up("cache2")):
@@ -255,7 +255,9 @@ async def test_new_pods_with_embedded_members_take_over_the_entries(network: Net
 
 
 @pytest.mark.skipif(not has_ipv6_loopback(), reason="needs the address ::1")
-@pytest.mark.parametrize(("file", "name"), [("embedded.yaml", "shop"), ("standalone.yaml", "cache")])
+@pytest.mark.parametrize(
+    ("file", "name"), [("embedded.yaml", "shop"), ("standalone.yaml", "cache")]
+)
 async def test_a_pod_may_have_an_ipv6_address(network: Network, file: str, name: str) -> None:
     pods = Deployment(network, file, name)
     pod = await pods.start("::1")
