@@ -73,6 +73,7 @@ class DirectBackend:
         self.timeout = timeout
         self.tasks = Tasks()
         self.tally = Tally()
+        self.subscriptions: dict[bytes, tuple[bytes, str]] = {}
         self.now = store.now
         self._entry = statement, place
         self._on_enter = on_enter

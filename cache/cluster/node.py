@@ -47,7 +47,7 @@ from cache.entries import Processor
 from cache.errors import ClosedError, ConfigError
 from cache.features.processors import Processors
 from cache.features.topics.plain import Topic, TopicCounts, TopicPattern
-from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTopic
+from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTopic, topic_of
 from cache.forks import watch
 from cache.keys import Ttl
 from cache.logs import GuardedLogger
@@ -444,17 +444,24 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
             ClosedError: the node is not running.
             ConfigError: the name or a capacity is invalid.
         """
-        return self.map("topics").topic(  # type: ignore[no-any-return]
-            name, reliable=reliable, capacity=capacity, capacity_bytes=capacity_bytes
+        self._require_serving()
+        return topic_of(
+            self._services.backend,
+            name,
+            reliable=reliable,
+            capacity=capacity,
+            capacity_bytes=capacity_bytes,
         )
 
     def topics(self, pattern: str = "*") -> TopicPattern:
         """Return the topics that match a pattern with `*`, `?`, `[a-z]`, `[^a-z]` and backslash escapes."""
-        return self.map("topics").topics(pattern)
+        self._require_serving()
+        return TopicPattern(self._services.backend, pattern)
 
     def topic_counts(self) -> TopicCounts:
         """Return the subscriber counts of the cluster's topics and patterns, as known to this member."""
-        return self.map("topics").topic_counts()
+        self._require_serving()
+        return self._services.backend.known_counts.get()
 
     def events(self, *, queue_max: int = COUNT_MAX) -> ClusterEvents:
         """Return an async iterator over the cluster events that this member sees from now on.

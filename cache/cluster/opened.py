@@ -28,7 +28,7 @@ from cache.cluster.node import Node
 from cache.cluster.scope import Scope
 from cache.durations import DEFAULT
 from cache.entries import Processor
-from cache.errors import ClosedError, NoQuorumError
+from cache.errors import CacheError, ClosedError, NoQuorumError
 from cache.features.processors import Processors
 from cache.features.topics.plain import TopicCounts, check_topic
 from cache.forks import watch
@@ -451,6 +451,15 @@ class ClusterCache(ConnectedCache[V]):
 
     async def _clear_prefix(self, prefix: str) -> int:
         return await (await self._open_for_call())._clear_prefix(prefix)
+
+    async def _run_together(self, calls: Any) -> None:
+        try:
+            opened = await self._open_for_call()
+        except CacheError:  # Each call of the pipeline gets its own error.
+            for call in calls:
+                await call
+        else:
+            await opened._run_together(calls)
 
     def stats(self) -> CacheStats:
         """Return this member's operation counts since the cache opened, and the size of its share."""

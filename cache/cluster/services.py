@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,12 +20,16 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
 from cache.cluster.discovery.finder import Finder
 from cache.cluster.environment import Environment
+from cache.cluster.errands.running import Errands
 from cache.cluster.ids import VISITOR_TAG, Address, MemberId
 from cache.cluster.inspection import Inspection
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps import DistributedMap
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.reports import Monitoring
+from cache.cluster.near.copies import COUNTS
+from cache.cluster.near.messages import Verify
+from cache.cluster.near.serving import verify
 from cache.cluster.placement.coordinator import Coordinator
 from cache.cluster.placement.service import Placement
 from cache.cluster.ports import Ports
@@ -90,6 +95,12 @@ class Services:
             context.dumps, self.backend, placement, self.replication.replicas, membership, rpc
         )
         self.maps = Maps(self.backend, config, context.processors)
+        Errands(self.maps, rpc)
+        leads = self.replication.owner.leads
+        rpc.register(Verify, lambda message, _: verify(message, leads, shelf.store.now()))
+        for count in COUNTS:
+            context.metrics.gauge(f"near.{count}", partial(self.backend.near.total, count))
+        self.replication.listeners.append(lambda _: placement.check_seat())
         self.consensus = consensus = ConsensusService(
             config=config,
             environment=context.environment,
@@ -178,6 +189,7 @@ class Services:
         if VISITOR_TAG not in self.context.config.tags:  # It may have come to examine an outage.
             await has_table.wait()
             await self.upgrade.run()
+        scope.spawn(self.backend.known_counts.run(), name="topic_counts")
         await self.maps.start()
         await self.ports.open_resp()
 

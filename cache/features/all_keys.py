@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cache.codec import decode_key
 from cache.errors import ConfigError
+from cache.features.backend import run_each
 from cache.features.drivers import is_blocking
 from cache.features.entries.operations import Get
 from cache.features.entries.writes import Writes
@@ -88,6 +89,9 @@ class Invalidate(Operation[tuple[int, bool]], frozen=True):
 class AllKeys(Writes[V]):
     """The methods of a map that involve all its keys."""
 
+    _values_at_once = 1
+    """Values that `items` and `find` read ahead. Only a round trip is worth their memory."""
+
     async def scan(
         self, prefix: str = "", *, match: str | None = None, batch: int = BATCH
     ) -> AsyncIterator[Key]:
@@ -104,24 +108,41 @@ class AllKeys(Writes[V]):
         Raises:
             ConfigError: `match` or `batch` is invalid.
         """
+        async for keys in self._pages(prefix, match, batch):
+            for key in keys:
+                yield decode_key(key)
+
+    async def _pages(
+        self, prefix: str, match: str | None, batch: int
+    ) -> AsyncIterator[list[bytes]]:
         matches = None if match is None else key_matcher(check_pattern(match))
         limit, start = check_batch(batch), prefix.encode()
         scans = [Scan(part, 0, limit, start) for part in self._backend.parts(self.name)]
         while scans:
             for scan, (keys, after) in await self._backend.run_parts([scans.pop()]):
                 scans += [] if after is None else [replace(scan, after=after)]
-                for key in filter(matches, keys):
-                    yield decode_key(key)
+                yield list(filter(matches, keys))
             await is_blocking()
 
     async def items(
         self, prefix: str = "", *, match: str | None = None, batch: int = BATCH
     ) -> AsyncIterator[tuple[Key, V]]:
         """Yield the keys of `scan`, each with its value."""
-        async for key in self.scan(prefix, match=match, batch=batch):
-            entry, _ = await self._backend.run(Get(self._at(key), is_use=False))
-            if entry is not None:
-                yield key, self._decode(entry.value)  # type: ignore[misc]  # a value of the map
+        async for keys in self._pages(prefix, match, batch):
+            async for key, value in self._values_of(keys, batch):
+                yield decode_key(key), self._decode(value)  # type: ignore[misc]  # a value of the map
+
+    async def _values_of(self, keys: list[bytes], batch: int) -> AsyncIterator[tuple[bytes, bytes]]:
+        """Yield the encoded keys that are present, each with its encoded value."""
+        backend, step = self._backend, min(batch, self._values_at_once)
+        for first in range(0, len(keys), step):
+            some = keys[first : first + step]
+            reads = [Get(backend.locate(self.name, key), is_use=False) for key in some]
+            for entry, _ in await run_each(backend, reads):
+                if entry is not None:
+                    yield entry.key, entry.value
+            if (first + step) % batch < step:
+                await is_blocking()
 
     async def size(self) -> int:
         """Return the number of keys. It is a sum over the map's parts, not a snapshot at one instant."""

@@ -18,7 +18,23 @@ R = TypeVar("R")
 Wide = TypeVar("Wide", bound=Operation[Any])  # Any: of every result
 
 
-class Backend(Protocol):
+class Reader(Protocol):
+    """Reads values by key: a backend, or a near cache in front of one."""
+
+    def peek(self, name: str, key: Key) -> bytes | None:
+        """Return a key's encoded value, None if it is absent, or `UNKNOWN` if that would take a wait."""
+        ...
+
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key."""
+        ...
+
+    async def fetch(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key, from wherever it is. A key that stays `UNKNOWN` needs a `Get`."""
+        ...
+
+
+class Backend(Reader, Protocol):
     """Runs operations, and lets a caller follow changes. Its coroutines work under both drivers."""
 
     timeout: float
@@ -32,6 +48,9 @@ class Backend(Protocol):
 
     random: Random
     """Draws ids and pauses."""
+
+    subscriptions: dict[bytes, tuple[bytes, str]]
+    """The kind and the name of each open subscription of a plain topic, by its id."""
 
     @property
     def name(self) -> str:
@@ -48,18 +67,6 @@ class Backend(Protocol):
 
     def part_of(self, at: At) -> int:
         """Return a number that is equal for the keys that one operation can reach."""
-        ...
-
-    def peek(self, name: str, key: Key) -> bytes | None:
-        """Return a key's encoded value, None if it is absent, or `UNKNOWN` if that would take a wait."""
-        ...
-
-    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
-        """Return `peek` of each key."""
-        ...
-
-    async def fetch(self, name: str, keys: list[Key]) -> list[bytes | None]:
-        """Return `peek` of each key, from wherever it is. A key that stays `UNKNOWN` needs a `Get`."""
         ...
 
     async def run(self, operation: Operation[R]) -> R:
@@ -111,3 +118,13 @@ class Backend(Protocol):
     def check_size(self, size: int) -> None:
         """Raise `CodecError` if a value of this many bytes is too large for any store."""
         ...
+
+
+async def run_each(backend: Backend, operations: Sequence[Operation[R]]) -> list[R]:
+    """Run operations together and return their results, or raise the first error."""
+    results: list[R] = []
+    for outcome in await backend.run_all(operations) if operations else ():
+        if isinstance(outcome, CacheError):
+            raise outcome
+        results.append(outcome)
+    return results

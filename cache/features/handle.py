@@ -10,7 +10,7 @@ from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import (
     CodecError,
 )
-from cache.features.backend import Backend
+from cache.features.backend import Backend, Reader
 from cache.interface import Cache, V
 from cache.keys import Key, Ttl
 from cache.serializers import Serializer
@@ -20,7 +20,7 @@ from cache.unusable_values import Unusable
 from cache.values import ValueCodec
 
 if TYPE_CHECKING:
-    from cache.features.stores.database import Database
+    from cache.features.loads.loader import Source
 
 
 class Handle(Cache[V]):
@@ -49,15 +49,15 @@ class Handle(Cache[V]):
         *,
         ttl: Ttl = DEFAULT,
         serializer: Serializer | None = None,
-        database: Database | None = None,
+        database: Source | None = None,
         key_bytes_max: int = 64 << 10,
     ) -> None:
         self.name = name
         self._backend = backend
-        self._database = database
+        self._reader: Reader = backend
+        self._own_database = database
         self._edit = backend.run if database is None else database.edit_one
         """Runs an operation that changes a key."""
-        self._loads_rows = database is not None and database.config.read
         self._key_bytes_max = key_bytes_max
         self._default_ttl: float | None = None
         self._default_ttl = self._seconds(ttl)
@@ -71,6 +71,19 @@ class Handle(Cache[V]):
     def __del__(self) -> None:
         if self._taken is not None:
             self._backend.tally.add(self.name, self._take_calls())
+
+    @property
+    def _database(self) -> Source | None:
+        """The map's store. In a cluster, an operation or `_find_database` must have come first."""
+        return self._own_database
+
+    @property
+    def _loads_rows(self) -> bool:
+        database = self._database
+        return database is not None and database.reads
+
+    async def _find_database(self) -> Source | None:
+        return self._database
 
     def _take_calls(self) -> Calls:
         taken, self._taken = self._taken, Calls(self._hits, self._misses, self._sets, self._deletes)

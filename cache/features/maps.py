@@ -15,8 +15,8 @@ from cache.features.loads.handle import Loads
 from cache.features.locks import Lock
 from cache.features.processors import Processing, Processors
 from cache.features.queries.handle import Queries
-from cache.features.topics.plain import CountListeners, Topic, TopicCounts, TopicPattern
-from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTopic
+from cache.features.topics.plain import CountListeners, TopicCounts, TopicPattern
+from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, topic_of
 from cache.interface import V
 from cache.keys import Key
 from cache.sliding_window import Verdict
@@ -72,11 +72,9 @@ class SharedMap(Queries[V], Loads[V], Processing[V]):
         capacity: int = CAPACITY,
         capacity_bytes: int = CAPACITY_BYTES,
     ) -> Any:
-        if reliable:
-            return ReliableTopic(
-                self._backend, name, capacity=capacity, capacity_bytes=capacity_bytes
-            )
-        return Topic(self._backend, name)
+        return topic_of(
+            self._backend, name, reliable=reliable, capacity=capacity, capacity_bytes=capacity_bytes
+        )
 
     def topics(self, pattern: str = "*") -> TopicPattern:
         return TopicPattern(self._backend, pattern)

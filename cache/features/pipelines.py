@@ -1,10 +1,10 @@
-"""`Pipeline`: collects calls of a cache, and makes them in order, each with its own outcome."""
+"""`Pipeline`: collects calls of a cache, and makes them, each with its own outcome."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from cache.durations import DEFAULT
 from cache.entries import V
@@ -14,6 +14,9 @@ from cache.features.failures import raise_failed
 from cache.keys import Key, Ttl, check_plain_key
 
 T = TypeVar("T")
+
+STEP: Final = 256
+"""Operations that run before other tasks get a turn."""
 
 # Any: in this module, the `Cache`, and the options and results of its methods.
 
@@ -47,8 +50,24 @@ class Pending(Generic[T]):
         self._is_settled, self._value, self._error = True, value, error
 
 
+Call = tuple[Key, Callable[[], Awaitable[Any]], Pending[Any]]
+
+
+async def _run(calls: list[Call]) -> None:
+    for _, call, pending in calls:
+        pending._settle(
+            None, IndeterminateError("the pipeline was interrupted during this operation")
+        )
+        try:
+            pending._settle(await call(), None)
+        except Exception as failure:  # noqa: BLE001  # It is this operation's outcome.
+            pending._settle(None, failure)
+
+
 class Pipeline(Generic[V]):
-    """Collects operations, and runs them in order when the `async with` block ends.
+    """Collects operations, and runs them when the `async with` block ends.
+
+    Those of one key run in order. In a cluster, those of different keys travel together, in no order.
 
     A pipeline is not a transaction: other callers may interleave, and some operations may fail while others
     are applied. Leaving the block raises `BatchError` if an operation failed, or `RejectedError` if all were
@@ -57,27 +76,27 @@ class Pipeline(Generic[V]):
 
     def __init__(self, cache: Any) -> None:
         self._cache = cache
-        self._calls: list[tuple[Key, Callable[[], Awaitable[Any]], Pending[Any]]] = []
+        self._calls: list[Call] = []
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
         calls, self._calls = self._calls if error is None else [], []
-        failed: list[tuple[Key, Exception]] = []
         for _, _, pending in calls:
             pending._settle(None, UnavailableError("not tried: the pipeline was interrupted"))
-        for number, (key, call, pending) in enumerate(calls, 1):
-            pending._settle(
-                None, IndeterminateError("the pipeline was interrupted during this operation")
-            )
-            try:
-                pending._settle(await call(), None)
-            except Exception as failure:  # noqa: BLE001  # It is this operation's outcome.
-                pending._settle(None, failure)
-                failed.append((key, failure))
-            if not number % 256:
+        together = getattr(self._cache._root(), "_run_together", None)
+        for first in range(0, len(calls), STEP):
+            if first:
                 await is_blocking()
+            if together is None:
+                await _run(calls[first : first + STEP])
+                continue
+            by_key: dict[Key, list[Call]] = {}
+            for call in calls[first : first + STEP]:
+                by_key.setdefault(self._cache._locate(call[0])[1], []).append(call)
+            await together(map(_run, by_key.values()))
+        failed = [(key, one._error) for key, _, one in calls if one._error is not None]
         raise_failed(failed, len(calls), "operations")
 
     def _add(

@@ -222,7 +222,7 @@ class Processing(Reads[V]):
         # Any: MessagePack values.
         backend, process = self._backend, self._processors.named(function)
         packed, places = encode_value(list(arguments)), [self._at(key) for key in keys]
-        if len(places) > 1 and self._database is not None:
+        if len(places) > 1 and await self._find_database() is not None:
             raise ConfigError(
                 f"map {self.name!r} has a store, so one atomic call can use only one key"
             )

@@ -173,10 +173,15 @@ class Logs:
         count_max: float = math.inf,
         bytes_max: float = math.inf,
     ) -> list[Message]:
-        """Return up to `limit` messages after a place. Skip those that these bounds would drop."""
+        """Return up to `limit` messages after a place. Skip those that these bounds would drop.
+
+        A reader beyond the end has read the log of another side of a split. It gets a gap without a value.
+        """
         last = self._edge(name, "desc")
-        if last is None or last[0] <= after:
+        if last is None or last[0] == after:
             return []
+        if last[0] < after:
+            return [Message(last[0], b"", None)]
         end, ordinal, start, size = last
         messages, read_bytes = [], 0
         for place, value in self._run(

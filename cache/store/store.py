@@ -221,7 +221,7 @@ class Store:
             if files.trusted_until <= self.monotonic() or files.pid != os.getpid():
                 files = self._check()
             if operation.is_edit and operation.at[0] in files.settings.backed:
-                raise _without_store(operation.at[0])
+                raise without_store(operation.at[0])
             if operation.writes and not files.header.numbers[CHANGED]:
                 files.header.numbers[CHANGED] = 1
             return files.run(operation)
@@ -484,7 +484,8 @@ def _nested() -> RejectedError:
     )
 
 
-def _without_store(name: str) -> ConfigError:
+def without_store(name: str) -> ConfigError:
+    """Return the refusal of a write that would pass a map's database."""
     return ConfigError(
         f"map {name!r} writes to a database, but this cache was opened without its store, or with"
         " write=None; pass the same"

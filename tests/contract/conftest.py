@@ -20,7 +20,7 @@ import pytest
 
 from cache import open as open_cache
 from cache.clock import SystemClock
-from cache.cluster import ClusterClient, ClusterConfig, NearCache, Node, leaving
+from cache.cluster import ClusterClient, ClusterConfig, NearCache, Node
 from cache.cluster.membership import service as membership
 from cache.cluster.opened import ClusterCache
 from cache.cluster.system import system_environment
@@ -91,7 +91,6 @@ async def null() -> AsyncIterator[Subject]:
 def _members_leave_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the pauses of a graceful shutdown, which would take most of this suite's time."""
     monkeypatch.setattr(membership, "LEAVE_INTERVAL", membership.LEAVE_INTERVAL / 20)
-    monkeypatch.setattr(leaving, "DRAIN_POLL_INTERVAL", leaving.DRAIN_POLL_INTERVAL / 20)
 
 
 class ShiftedClock(SystemClock):
@@ -136,7 +135,7 @@ def is_balanced(node: Node, members: int) -> bool:
     """Return whether nothing is left to be moved, and each member has its share."""
     stats = node.stats()
     share = node.config.partition_count // members
-    return stats.settled and stats.members == members and stats.owned == share
+    return stats.settled and stats.members == members and stats.owned in (share, share + 1)
 
 
 @asynccontextmanager
@@ -154,6 +153,12 @@ async def through_a_client(near_cache: NearCache | None = None) -> AsyncIterator
             async with ClusterClient(seeds, environment=environment) as client:
                 entries = client.map("contract", near_cache=near_cache)
                 yield Subject(entries, clock.advance, elapsed=4.0)
+
+
+@asynccontextmanager
+async def blocking_through_a_client() -> AsyncIterator[Subject]:
+    async with through_a_client() as subject:
+        yield replace(subject, cache=Awaited(SyncCache(subject.cache)))
 
 
 @asynccontextmanager
@@ -282,12 +287,13 @@ KEEPING: Final[Mapping[str, Maker]] = {
     "host": on_a_host,
     "blocking host": blocking_on_a_host,
     "map of one member": partial(distributed, 1),
-    "map of two members": partial(distributed, 2),
+    "map of three members": partial(distributed, 3),
+    "blocking map through a client": blocking_through_a_client,
     "map through a client": through_a_client,
     "map with near copies through a client": partial(
         through_a_client, NearCache(staleness_bound=5.0)
     ),
-    "map with near copies": partial(distributed, 2, NearCache(staleness_bound=5.0)),
+    "map with near copies": partial(distributed, 3, NearCache(staleness_bound=5.0)),
 }
 EVERY: Final[Mapping[str, Maker]] = {**KEEPING, "null": null}
 

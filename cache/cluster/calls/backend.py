@@ -31,6 +31,7 @@ from cache.cluster.calls.operations import decode_result, encode_operation, erro
 from cache.cluster.calls.parts import Parts, is_narrowed
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
+from cache.cluster.near.copies import NearCaches
 from cache.codec import check_key, encode_key
 from cache.entries import UNKNOWN
 from cache.errors import (
@@ -48,6 +49,7 @@ from cache.errors import (
 )
 from cache.features.backend import Wide
 from cache.features.drivers import Tasks, sleep
+from cache.features.lockstep import hand_over, is_gathering
 from cache.keys import Key
 from cache.store.addresses import (
     SLOT_SHIFT,
@@ -115,6 +117,8 @@ class ClusterBackend(ABC):
         self.random = rng
         self.tasks = Tasks()
         self.tally = Tally()
+        self.near = NearCaches()
+        self.subscriptions: dict[bytes, tuple[bytes, str]] = {}
         self.routes: Routes | None = None
         self.is_closed = False
         self.retries = 0
@@ -168,7 +172,7 @@ class ClusterBackend(ABC):
             min(scope_of(at[1])) % count if is_narrowed(at) else partition_of(at[2], count)
         ]
 
-    async def _pause(self, lines: Lines, hint: Address | None, began_at: float) -> bool:
+    async def pause(self, lines: Lines, hint: Address | None, began_at: float) -> bool:
         """Look for newer routes, and wait a little without them. Return False once the time is up."""
         routes, waited = self.routes, self.monotonic() - began_at
         if waited >= self.timeout:
@@ -182,7 +186,17 @@ class ClusterBackend(ABC):
     async def _wait_for_routes(self, seconds: float) -> None:
         await sleep(seconds)
 
-    def _gave_up(self, error: CacheError | None) -> CacheError:
+    async def learn_routes(self, *, anew: bool = False) -> None:
+        """Wait until there are routes. With `anew`, first look for newer ones."""
+        if self.routes is None or anew:
+            lines, began_at = await self.lines(), self.monotonic()
+            await self._find_routes(lines, None, began_at + self.timeout)
+            while self.routes is None:
+                if not await self.pause(lines, None, began_at):
+                    raise self.gave_up(None)
+
+    def gave_up(self, error: CacheError | None) -> CacheError:
+        """Return the error of a call whose time is up."""
         cause = error or "no member serves the key; its replicas may be absent, see `cache members`"
         kind = OperationTimeoutError if isinstance(error, IndeterminateError) else UnavailableError
         return kind(f"gave up after operation_timeout={self.timeout:g} s: {cause}")
@@ -191,6 +205,8 @@ class ClusterBackend(ABC):
 
     async def fetch(self, name: str, keys: list[Key]) -> list[bytes | None]:
         """Return the encoded value of each key, None if it is absent, or `UNKNOWN` if it needs a `Get`."""
+        if is_gathering(self):
+            return [UNKNOWN] * len(keys)
         lines, began_at = await self.lines(), self.monotonic()
         values: list[Any] = [MOVED] * len(keys)  # Any: values and codes
         left, error = list(range(len(keys))), None
@@ -212,8 +228,8 @@ class ClusterBackend(ABC):
             if not left:
                 return [UNKNOWN if type(value) is int else value for value in values]
             if any(values[index] == MOVED for index in left) or error is not None:
-                if not await self._pause(lines, hint, began_at):
-                    raise self._gave_up(error)
+                if not await self.pause(lines, hint, began_at):
+                    raise self.gave_up(error)
 
     def _reads(
         self, name: str, keys: list[Key], indexes: list[int]
@@ -239,7 +255,8 @@ class ClusterBackend(ABC):
 
     async def run(self, operation: Operation[R]) -> R:
         """Run an operation once; see `Backend.run`."""
-        (outcome,) = await self.run_all([operation])
+        gathered = is_gathering(self) and await hand_over(operation)
+        (outcome,) = gathered or await self.run_all([operation])
         if isinstance(outcome, CacheError):
             raise outcome
         return outcome
@@ -259,17 +276,19 @@ class ClusterBackend(ABC):
                 if has_progress:
                     continue
                 try:
-                    if await self._pause(lines, hint, began_at):
+                    if await self.pause(lines, hint, began_at):
                         continue
                     failure = None
                 except CacheError as error:
                     failure = error
                 for call in left:
                     if call.outcome is _WAITING:
-                        call.fail(failure or self._gave_up(call.error))
+                        call.fail(failure or self.gave_up(call.error))
         finally:
             with self._numbering:
                 self._open.pop(first, None)
+            if self.near.latest:
+                self.near.note_writes(operations)
         return [call.outcome for call in calls]
 
     async def _attempt(
@@ -329,8 +348,8 @@ class ClusterBackend(ABC):
         done: list[tuple[Wide, Any]] = []  # Any: the results
         left, lines, began_at = list(operations), await self.lines(), self.monotonic()
         while left:
-            if self.routes is None and not await self._pause(lines, None, began_at):
-                raise self._gave_up(None)
+            if self.routes is None and not await self.pause(lines, None, began_at):
+                raise self.gave_up(None)
             if self.routes is None:
                 continue
             narrow = [replace(one, at=at) for one in left for at in self._split(one.at)]

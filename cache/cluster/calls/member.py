@@ -20,6 +20,7 @@ from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table
 from cache.cluster.replication.reader import Reader
 from cache.cluster.replication.shelf import Shelf
+from cache.cluster.topic_counts import KnownCounts
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.messages import Done
@@ -57,6 +58,7 @@ class MemberBackend(ClusterBackend):
         self._lines = LoopLines(rpc, (rpc.address, server.handlers))
         self._reader = Reader(shelf.store, lambda: shelf.cells)
         self._waiters = TopicWaiters()
+        self.known_counts = KnownCounts(self)
         placement.subscribe(self._on_table)
         rpc.register(FetchRoutes, self._on_fetch_routes)
 
@@ -70,6 +72,7 @@ class MemberBackend(ClusterBackend):
             dict(addresses),
             [addresses.get(row.replicas[0]) if row.replicas else None for row in new.rows],
             max(row.epoch for row in new.rows),
+            stores=new.stores,
         )
         for address in old.addresses.values():
             if address not in addresses.values():
@@ -87,10 +90,7 @@ class MemberBackend(ClusterBackend):
             raise UnavailableError("the member has no table yet")
         if message.known == self.routes.table_id:
             return Done()
-        stores = {name: (one.read, one.write) for name, one in self.config.stores.items() if one}
-        return replace(
-            self.routes, policies=self._store.files.settings.stated_policies, stores=stores
-        )
+        return replace(self.routes, policies=self._store.files.settings.stated_policies)
 
     async def lines(self) -> Lines:
         """Return the connections of the member's loop."""

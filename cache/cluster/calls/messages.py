@@ -93,5 +93,5 @@ class Routes(WireMessage, frozen=True, tag=57):
     epoch: Number
     """The latest epoch. It changes whenever an owner does."""
     policies: dict[str, dict[str, Any]] = {}  # noqa: RUF012  # Any: the fields of a `MapPolicy`
-    stores: dict[str, tuple[bool, str | None]] = {}  # noqa: RUF012
-    """For each map whose store this member has: whether it reads, and how it writes."""
+    stores: dict[str, tuple[bool, list[MemberId]]] = {}  # noqa: RUF012
+    """For each map whose store some members have: whether it loads missing keys, and those members."""

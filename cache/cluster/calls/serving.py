@@ -45,6 +45,7 @@ from cache.errors import (
 from cache.store.addresses import SLOT_SHIFT
 from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
+from cache.store.store import without_store
 from cache.upgrades.operations import Import
 
 RESPONSE_BYTES: Final = 4 << 20
@@ -208,6 +209,8 @@ class Server:
             raise NoQuorumError(refusal)
         if self._shelf.is_held != (type(operation) is Import):
             return None
+        if operation.is_edit and name in self._placement.table.backed:
+            raise without_store(name)
         config, leads = self._config, []
         for partition in scope:
             if (lead := self._owner.leads.get(partition)) is None:

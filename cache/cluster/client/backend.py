@@ -37,6 +37,7 @@ from cache.errors import (
     JoinRefusedError,
     NoQuorumError,
     UnavailableError,
+    WrongLoopError,
 )
 from cache.features.drivers import drive, is_blocking
 from cache.keys import Key
@@ -123,8 +124,15 @@ class ClientBackend(ClusterBackend):
             await self._on_first_run()
             self._is_running = True
         if (loop := running_loop()) is None or await is_blocking():
-            return self._sockets
+            return self._blocking_lines()
         return (self._endpoints.get(loop) or self.endpoint()).lines
+
+    def _blocking_lines(self) -> Lines:
+        if self._environment.pid() is None:  # A real socket would dial a simulated address.
+            raise WrongLoopError(
+                "a simulated client cannot block; await the call on its event loop"
+            )
+        return self._sockets
 
     def endpoint(self) -> Endpoint:
         """Return the connections of the running loop."""
@@ -146,7 +154,7 @@ class ClientBackend(ClusterBackend):
     async def request(self, address: Address, message: Request, *, timeout: float) -> Reply:
         """Send any request once, under either driver. This does not wait for `on_first_run`."""
         lines = (
-            self._sockets
+            self._blocking_lines()
             if running_loop() is None or await is_blocking()
             else self.endpoint().lines
         )
@@ -204,8 +212,9 @@ class ClientBackend(ClusterBackend):
             if self.routes is None:
                 await self._wait_for_routes(0.05)
 
-    def _gave_up(self, error: CacheError | None) -> CacheError:
-        return super()._gave_up(error or self._failure)
+    def gave_up(self, error: CacheError | None) -> CacheError:
+        """Return the error of a call whose time is up."""
+        return super().gave_up(error or self._failure)
 
     async def _find_routes(self, lines: Lines, hint: Address | None, deadline: float) -> None:
         if self.is_closed:

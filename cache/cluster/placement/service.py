@@ -168,7 +168,15 @@ class Placement:
             has_workers=shelf.has_workers,
             is_draining=self.wish == "drain",
             has_dumps=self.has_dumps,
+            stores=tuple((name, one.read) for name, one in self._config.stores.items() if one),
+            backed=tuple(sorted(shelf.store.files.settings.backed)),
         )
+
+    def check_seat(self) -> None:
+        """Ask for a round if workers have changed which maps write to a database."""
+        seat = self.table.present.get(self.member)
+        if seat is not None and self._shelf.store.files.settings.backed != frozenset(seat.backed):
+            self.ask_for_round()
 
     def _on_store(self, message: messages.Store, peer: Peer) -> Reply:
         self._require_member(peer)

@@ -49,6 +49,10 @@ class Seat(Struct, frozen=True, array_like=True):
     """When a table first went without it, in the cluster's time. None while it is present."""
     has_dumps: bool = False
     """Whether it brings the data of an older release; see `cache.upgrades.first_cluster`."""
+    stores: tuple[tuple[str, bool], ...] = ()
+    """The maps whose `MapStore` it has, each with whether that loads missing keys."""
+    backed: tuple[str, ...] = ()
+    """The maps that it or its workers write to a database."""
 
 
 class Healing(Struct, frozen=True, array_like=True):
@@ -111,6 +115,20 @@ class Table(Struct, frozen=True, array_like=True, dict=True):
     def present(self) -> Mapping[MemberId, Seat]:
         """The members that had to store this table."""
         return {seat.id: seat for seat in self.seats if seat.absent_at is None}
+
+    @cached_property
+    def stores(self) -> dict[str, tuple[bool, list[MemberId]]]:
+        """For each map with a `MapStore`: whether it loads missing keys, and the members that have it."""
+        found: dict[str, tuple[bool, list[MemberId]]] = {}
+        for seat in self.present.values():
+            for name, reads in seat.stores:
+                found.setdefault(name, (reads, []))[1].append(seat.id)
+        return found
+
+    @cached_property
+    def backed(self) -> frozenset[str]:
+        """The maps that no caller may change without their database."""
+        return frozenset(name for seat in self.seats for name in seat.backed)
 
     @cached_property
     def voters(self) -> tuple[Seat, ...]:

@@ -15,6 +15,7 @@ from cache.cluster.client.messages import (
     Inspect,
     Inspected,
 )
+from cache.cluster.errands.messages import EditRows, Execute, LoadRows, Outcomes
 from cache.cluster.membership.messages import (
     CallBack,
     CalledBack,
@@ -24,6 +25,7 @@ from cache.cluster.membership.messages import (
     PushPull,
     StreamPing,
 )
+from cache.cluster.near.messages import Verified, Verify
 from cache.cluster.placement.messages import (
     Commit,
     Gather,
@@ -82,6 +84,7 @@ Request = (
     | (FindGroup | KnowGroup | DiscardGroup | ReserveMember | EnlistReplica | OfferGroup)
     | (CallGroup | QueryGroup | Call | CallShard | Inspect | Drain)
     | (LocateGroup | RelayToLeader | GiveUpGroup | CallWorker | TakeCalls | FinishCall | FindDead)
+    | (Verify | EditRows | LoadRows | Execute)
     | (RequestApproval | ReviewJoins | Traced)
     | (ListDumps | ReadDump | EndImport)
 )
@@ -91,7 +94,7 @@ Reply = (
     (Failure | Done | PushPull | Looking | CalledBack | MembersCompared)
     | (Report | Stored | Renewed | Replicated | Written | Values | Ran | Marks | Routes)
     | (GroupView | Enlisted | OfferReply | GroupReply | Called | Inspected | JoinVerdict)
-    | (GroupLocated | TakenCalls | FoundDead | Offer)
+    | (GroupLocated | TakenCalls | FoundDead | Offer | Verified | Outcomes)
 )
 """Messages that respond to a request."""
 

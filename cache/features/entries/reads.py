@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from cache.entries import ABSENT, UNKNOWN, CacheEntry
 from cache.errors import CodecError, RejectedError
+from cache.features.backend import Backend
 from cache.features.drivers import is_blocking
 from cache.features.entries.operations import Get, Renew
 from cache.features.entries.options import format_version
@@ -28,7 +29,7 @@ class Reads(Handle[V]):
 
     def read_here(self, key: Key, default: object = None) -> Any:  # Any: a value of the map
         """Return what `get` would, or `UNKNOWN` if that takes a wait. Any thread may call this."""
-        encoded = self._backend.peek(self.name, key)
+        encoded = self._reader.peek(self.name, key)
         if encoded is None:
             if self._loads_rows:
                 return UNKNOWN
@@ -53,10 +54,10 @@ class Reads(Handle[V]):
 
     async def _get_elsewhere(self, key: Key, default: object) -> object:
         """Do what `get` does once `read_here` has returned `UNKNOWN`."""
-        if self._loads_rows:
-            return self._counted(await self._read(key), default)
-        (encoded,) = await self._backend.fetch(self.name, [key])
-        return self._counted(await self._value(key) if encoded is UNKNOWN else encoded, default)
+        (encoded,) = await self._reader.fetch(self.name, [key])
+        if encoded is UNKNOWN:
+            encoded = await self._value(key)
+        return self._counted(await self._row(key) if encoded is None else encoded, default)
 
     async def _peek(self, key: Key, default: object) -> object:
         value = self.read_here(key, default)
@@ -74,34 +75,30 @@ class Reads(Handle[V]):
 
     async def _cached(self, key: Key) -> bytes | None:
         """Return a key's encoded value, and load nothing from the map's database."""
-        if (encoded := self._backend.peek(self.name, key)) is UNKNOWN:
-            (encoded,) = await self._backend.fetch(self.name, [key])
+        if (encoded := self._reader.peek(self.name, key)) is UNKNOWN:
+            (encoded,) = await self._reader.fetch(self.name, [key])
         return await self._value(key) if encoded is UNKNOWN else encoded
 
     async def _value(self, key: Key) -> bytes | None:
-        entry, _ = await self._entry(self._at(key))
+        entry, _ = await read_entry(self._backend, self._at(key))
         return None if entry is None else entry.value
 
     async def _read(self, key: Key) -> bytes | None:
         encoded = await self._cached(key)
-        if encoded is None and self._database is not None and self._loads_rows:
-            return await Loader(self._backend, self._at(key)).row(self._database)
-        return encoded
+        return await self._row(key) if encoded is None else encoded
 
-    async def _entry(self, at: At) -> tuple[Entry | None, float]:
-        entry, now = await self._backend.run(Get(at))
-        if entry is not None and entry.deadline < entry.expiry:
-            if entry.deadline - now <= self._backend.rules(self.name).max_idle:
-                with suppress(RejectedError):  # The entry only expires sooner.
-                    await self._backend.run(Renew(at))
-        return entry, now
+    async def _row(self, key: Key) -> bytes | None:
+        """Return the encoded row of a key that is not cached, if the map loads rows."""
+        if (database := await self._find_database()) is None or not database.reads:
+            return None
+        return await Loader(self._backend, self._at(key)).row(database)
 
     async def _loaded_entry(self, key: Key) -> tuple[Entry | None, float]:
         """Return a key's entry and the time. A row that cannot stay in the cache has the version 0."""
         at = self._at(key)
-        entry, now = await self._entry(at)
+        entry, now = await read_entry(self._backend, at)
         if entry is None and self._loads_rows and (encoded := await self._read(key)) is not None:
-            entry, now = await self._entry(at)
+            entry, now = await read_entry(self._backend, at)
             entry = entry or Entry(0, at[1], encoded, math.inf, math.inf, 0, None)
         return entry, now
 
@@ -109,7 +106,7 @@ class Reads(Handle[V]):
         return self._described(*await self._loaded_entry(key))
 
     async def _peek_entry(self, key: Key) -> CacheEntry[V] | None:
-        return self._described(*await self._entry(self._at(key)))
+        return self._described(*await read_entry(self._backend, self._at(key)))
 
     def _described(self, entry: Entry | None, now: float) -> CacheEntry[Any] | None:
         value = self._counted(None if entry is None else entry.value, ABSENT)
@@ -136,9 +133,9 @@ class Reads(Handle[V]):
             if first:
                 await is_blocking()
             some = wanted[first : first + SLICE]
-            values = self._backend.peek_many(self.name, some)
+            values = self._reader.peek_many(self.name, some)
             if elsewhere := [key for key, one in zip(some, values, strict=True) if one is UNKNOWN]:
-                fetched = iter(await self._backend.fetch(self.name, elsewhere))
+                fetched = iter(await self._reader.fetch(self.name, elsewhere))
                 values = [next(fetched) if one is UNKNOWN else one for one in values]
             for key, encoded in zip(some, values, strict=True):
                 if type(encoded) is not bytes:
@@ -149,11 +146,21 @@ class Reads(Handle[V]):
                 except CodecError:
                     unknown[key] = encoded
         self._hits += len(found)
-        if unknown and self._database is not None and self._loads_rows:
+        if unknown and (database := await self._find_database()) is not None and database.reads:
             absent = {self._at(key): key for key, encoded in unknown.items() if encoded is None}
-            rows = await Loader.rows(self._backend, list(absent), self._database)
+            rows = await Loader.rows(self._backend, list(absent), database)
             unknown |= {absent[at]: encoded for at, encoded in rows.items()}
         for key, encoded in unknown.items():
             if (value := self._counted(encoded, ABSENT)) is not ABSENT:
                 found[key] = value
         return found
+
+
+async def read_entry(backend: Backend, at: At) -> tuple[Entry | None, float]:
+    """Return a key's entry and the time, and restart its idle time if that is due."""
+    entry, now = await backend.run(Get(at))
+    if entry is not None and entry.deadline < entry.expiry:
+        if entry.deadline - now <= backend.rules(at[0]).max_idle:
+            with suppress(RejectedError):  # The entry only expires sooner.
+                await backend.run(Renew(at))
+    return entry, now

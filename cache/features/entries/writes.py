@@ -26,6 +26,7 @@ from cache.features.entries.operations import (
 from cache.features.entries.options import condition_of, seconds_until
 from cache.features.entries.reads import Reads
 from cache.features.failures import raise_failed
+from cache.features.loads.loader import Source
 from cache.interface import V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 
@@ -201,10 +202,13 @@ class Writes(Reads[V]):
         """Run edits of distinct keys, and return their results in no particular order."""
         results: list[Any] = []  # Any: the results of the edits
         failed: list[tuple[Key, Exception]] = []
-        for number, batches in enumerate(_rounds(self._batches(edits))):
+        database = await self._find_database()
+        for number, batches in enumerate(_rounds(self._batches(edits, database))):
             if number:
                 await is_blocking()
-            for batch, outcomes in zip(batches, await self._edit_each(batches, kind), strict=True):
+            for batch, outcomes in zip(
+                batches, await self._edit_each(batches, kind, database), strict=True
+            ):
                 each = [outcomes] * len(batch) if isinstance(outcomes, CacheError) else outcomes
                 for edit, outcome in zip(batch, each, strict=True):
                     if isinstance(outcome, Exception):
@@ -215,23 +219,23 @@ class Writes(Reads[V]):
         return results
 
     async def _edit_each(
-        self, batches: list[Batch], kind: type[Edits]
+        self, batches: list[Batch], kind: type[Edits], database: Source | None
     ) -> list[list[Any] | CacheError]:
-        if self._database is None:
+        if database is None:
             return await self._backend.run_all([kind(batch[0].at, batch) for batch in batches])
         outcomes: list[list[Any] | CacheError] = []
         for batch in batches:
             try:
-                outcomes.append(await self._database.edit(batch))
+                outcomes.append(await database.edit(batch))
             except CacheError as error:
                 outcomes.append(error)
         return outcomes
 
-    def _batches(self, edits: Sequence[Put | Remove]) -> Iterator[Batch]:
+    def _batches(self, edits: Sequence[Put | Remove], database: Source | None) -> Iterator[Batch]:
         open_: dict[int, Batch] = {}
         sizes: dict[int, int] = {}
         for edit in edits:
-            part = self._backend.part_of(edit.at) if self._database is None else 0
+            part = self._backend.part_of(edit.at) if database is None else 0
             batch = open_.setdefault(part, [])
             batch.append(edit)
             sizes[part] = sizes.get(part, 0) + (len(edit.value) if isinstance(edit, Put) else 0)

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Iterable
 from typing import Any
 
-from cache.cached_factory import is_counted
+from cache.cached_factory import is_counted, limit_of
 from cache.durations import DEFAULT, Default
 from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError
@@ -41,12 +41,13 @@ class Loads(Reads[V]):
         `LoaderError`. `Cache.get_or_set` has the arguments.
         """
         seconds, checked = self._seconds(ttl), check_tags(tags) if tags else ()
-        encoded = await self._cached(key) if min_ttl <= 0 else None
+        limit = limit_of(factory)
+        encoded = await limit(self._cached(key)) if min_ttl <= 0 else None
         value: Any = (self._counted if is_counted(factory) else self._decoded)(encoded, ABSENT)
         if value is not ABSENT:
             return value  # type: ignore[no-any-return]
         at = self._at(key)
-        begin = BeginOwnLoad if self._database is None else BeginLoad
+        begin = BeginOwnLoad if await limit(self._find_database()) is None else BeginLoad
 
         async def make(blocks: bool) -> Made:
             if (row := await self._row_for_factory(at, seconds, checked)) is not None:
@@ -64,7 +65,7 @@ class Loads(Reads[V]):
             )
 
         while value is ABSENT:
-            loader = Loader(self._backend, at, key)
+            loader = Loader(self._backend, at, key, limit)
             found = await loader.load(
                 make, begin, tags=checked, min_ttl=min_ttl, unreadable=encoded
             )
@@ -81,10 +82,9 @@ class Loads(Reads[V]):
         self, at: At, seconds: float | None, tags: tuple[str, ...]
     ) -> Made | None:
         """Return the key's row in the map's database, or None if the factory is to run."""
-        if self._database is None or not self._loads_rows:
+        if (database := self._database) is None or not database.reads:
             return None
-        await self._database.flush_delete(at)  # The factory could still read that row.
-        row = await self._database.load(at)
+        row = await database.load(at, awaits_deletes=True)  # The factory could still read that row.
         if row.result is None:
             return None
         return Made(

@@ -10,17 +10,19 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from cache.asyncio_cleanup import FutureWaiters
+from cache.cached_factory import RequestLimit, unlimited
 from cache.errors import CacheError, ClosedError, LoaderError, StoreError
-from cache.features.backend import Backend
+from cache.features.backend import Backend, run_each
 from cache.features.drivers import is_blocking
 from cache.features.loads.operations import BeginLoad, EndLoad, Found, Granted, Outcome, Running
 from cache.logs import GuardedLogger
 from cache.remote_errors import pack_error, unpack_error
 from cache.sharing import private_error
 from cache.store.addresses import At
+from cache.store.operation import Operation, R
 from cache.threads import running_loop, singleton
 from cache.unusable_values import LoadResult
 from cache.waits import Waits
@@ -46,8 +48,21 @@ Make = Callable[[bool], Awaitable[Made]]
 class Source(Protocol):
     """The database behind a map."""
 
-    async def load(self, at: At) -> Made:
-        """Return a key's row."""
+    @property
+    def reads(self) -> bool:
+        """Whether a miss loads the key."""
+        ...
+
+    async def edit_one(self, operation: Operation[R]) -> R:
+        """Run an edit."""
+        ...
+
+    async def edit(self, edits: Sequence[Operation[Any]]) -> list[Any]:  # Any: results or errors
+        """Run edits of distinct keys, and return the result or the error of each."""
+        ...
+
+    async def load(self, at: At, *, awaits_deletes: bool = False) -> Made:
+        """Return a key's row. With `awaits_deletes`, the database first gets a delete that is queued."""
         ...
 
     async def load_many(self, places: Sequence[At]) -> dict[At, Made]:
@@ -81,9 +96,13 @@ class Loader:
         backend: runs the operations.
         at: the key's address.
         key: the key, for errors.
+        limit: bounds each request, but no wait for a load.
     """
 
-    def __init__(self, backend: Backend, at: At, key: object = None) -> None:
+    def __init__(
+        self, backend: Backend, at: At, key: object = None, limit: RequestLimit = unlimited
+    ) -> None:
+        self._limit = limit
         self._backend = backend
         self._at = at
         self._key = at[1][1:] if key is None else key
@@ -100,15 +119,24 @@ class Loader:
         """Return the encoded rows of many keys. One query loads those that nobody else is loading."""
         found: dict[At, bytes | None] = {}
         with ExitStack() as loads:
-            granted: dict[At, tuple[int, int]] = {}
-            for at in places:
-                flight = Flight(at[1][1:], (backend, at))
+            flights = {at: Flight(at[1][1:], (backend, at)) for at in places}
+            for at, flight in flights.items():
                 loads.enter_context(Loader(backend, at)._flying(flight))
-                if isinstance(turn := await backend.run(BeginLoad(at, flight.attempt)), Granted):
-                    granted[at] = turn.right, flight.attempt
-            for at, made in (await database.load_many(list(granted))).items():
+            turns = await run_each(backend, [BeginLoad(at, flights[at].attempt) for at in flights])
+            ends: list[EndLoad] = []
+            rights = {}
+            for at, turn in zip(flights, turns, strict=True):
+                if isinstance(turn, Granted):
+                    rights[at] = turn.right
+                else:
+                    flights[at].has_ended = True
+            for at, made in (await database.load_many(list(rights))).items():
                 found[at] = raw = made.result.raw if made.result else None
-                await backend.run(EndLoad(at, *granted[at], raw, made.ttl, made.tags, stores=True))
+                attempt = flights[at].attempt
+                ends.append(EndLoad(at, rights[at], attempt, raw, made.ttl, made.tags, stores=True))
+            await run_each(backend, ends)
+            for flight in flights.values():  # Those who have joined find the value in the cache.
+                flight.has_ended, flight.is_shared = True, False
         for at in places:
             if at not in found:
                 found[at] = await Loader(backend, at).row(database)
@@ -133,9 +161,8 @@ class Loader:
             flying: ExitStack[None] = ExitStack()
             with flying:
                 flying.enter_context(self._flying(own))
-                turn = await backend.run(
-                    begin(self._at, own.attempt, tags, min_ttl, unreadable, awaited, replaced)
-                )
+                asking = begin(self._at, own.attempt, tags, min_ttl, unreadable, awaited, replaced)
+                turn = await self._limit(backend.run(asking))
                 if isinstance(turn, Granted):
                     await self._lead(own, turn.right, make, flying, blocks=blocks)
                     return _outcome_of(own, is_own=True)
@@ -221,7 +248,7 @@ class Loader:
                     self._at, right, flight.attempt, result.raw, made.ttl, made.tags, stores
                 )
         try:
-            flight.is_shared &= await self._backend.run(end)
+            flight.is_shared &= await self._limit(self._backend.run(end), is_write=True)
         except CacheError as error:
             if flight.result is not None:
                 flight.result.fault = flight.result.fault or error

@@ -15,7 +15,6 @@ from cache.codec import decode_key, decode_value
 from cache.errors import CodecError, ConfigError
 from cache.features.all_keys import BATCH, AllKeys, check_batch
 from cache.features.drivers import is_blocking
-from cache.features.entries.operations import Get
 from cache.features.queries.conditions import Range, ranges_of, with_index
 from cache.interface import V
 from cache.keys import Key
@@ -146,17 +145,12 @@ class Queries(AllKeys[V]):
         ranges, batch = ranges_of(conditions, await self.indexes(), self.name), check_batch(batch)
         found = 0
         for part in self._backend.parts(self.name):
-            for number, key in enumerate(await self._candidates(part, ranges), 1):
+            async for key, value in self._values_of(await self._candidates(part, ranges), batch):
                 if found == limit:
                     return
-                entry, _ = await self._backend.run(
-                    Get(self._backend.locate(self.name, key), is_use=False)
-                )
-                if entry is not None and _matches(entry.value, ranges):
+                if _matches(value, ranges):
                     found += 1
-                    yield decode_key(key), self._decode(entry.value)  # type: ignore[misc]  # a value of the map
-                if not number % batch:
-                    await is_blocking()
+                    yield decode_key(key), self._decode(value)  # type: ignore[misc]  # a value of the map
 
     async def _candidates(self, part: At, ranges: list[Range]) -> list[bytes]:
         finds, keys = [Find(part, {one.path: one.terms() for one in ranges})], list[bytes]()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
 
@@ -14,7 +13,7 @@ from cache.codec import decode_key
 from cache.durations import Default, parse_ttl
 from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError, IndeterminateError, OverloadedError, StoreError
-from cache.features.backend import Backend
+from cache.features.backend import Backend, run_each
 from cache.features.entries.operations import Put
 from cache.features.loads.loader import Made
 from cache.features.stores.calls import Calls, Home, is_unknown
@@ -46,6 +45,7 @@ class Database:
 
     def __init__(self, backend: Backend, name: str, config: StoreConfig, home: Home) -> None:
         self.config = config
+        self.reads = config.read
         self._backend = backend
         self._name = name
         self._home = home
@@ -59,19 +59,21 @@ class Database:
 
     # -- reads ---------------------------------------------------------------------------------
 
-    async def load(self, at: At) -> Made:
-        """Return a key's row.
+    async def load(self, at: At, *, awaits_deletes: bool = False) -> Made:
+        """Return a key's row; see `Source.load`.
 
         Raises:
             StoreError: the store failed, or the row cannot be cached.
         """
+        if awaits_deletes:
+            await self.flush_delete(at)
         return (await self.load_many([at]))[at]
 
     async def load_many(self, places: Sequence[At]) -> dict[At, Made]:
         """Return the rows of keys. A queued write is newer than its row."""
         found = {}
-        for at in places:
-            pending = await self._backend.run(ReadPending(at))
+        records = await run_each(self._backend, [ReadPending(at) for at in places])
+        for at, pending in zip(places, records, strict=True):
             if pending is not None and pending.state == "queued":
                 found[at] = _made(pending.value, QUEUED_TTL, pending.tags)
         return found | await self._query([at for at in places if at not in found])
@@ -218,19 +220,26 @@ class Database:
             if error is not None and not is_doubtful and len(batch) > 1:
                 left += [{at: intent} for at, intent in batch.items()]
                 continue
-            for at, intent in batch.items():
-                with suppress(CacheError):  # A flusher finishes what is left.
+            ends: list[Operation[Any]] = [
+                Finish(at, one.version)
+                if error is None
+                else Postpone(at, one.version, 0.0)
+                if is_doubtful
+                else Abort(at, one.version, one.held_until)
+                for at, one in batch.items()
+            ]
+            try:
+                outcomes = await backend.run_all(ends)
+            except CacheError as failure:
+                outcomes = [failure] * len(ends)
+            for at, outcome in zip(batch, outcomes, strict=True):
+                if error is not None and not is_doubtful and outcome is True:
+                    failed[at] = self._calls.error(error, f"write {decode_key(at[1])!r}")
+                elif error is not None or outcome is not None:  # A flusher finishes what is left.
                     failed[at] = IndeterminateError(
                         f"the store of map {self._name!r} may or may not have {decode_key(at[1])!r}, and"
-                        f" the write is tried again: {error!r:.200}"
+                        f" the write is tried again: {error or outcome!r:.200}"
                     )
-                    if error is None:
-                        await backend.run(Finish(at, intent.version))
-                        del failed[at]
-                    elif is_doubtful:
-                        await backend.run(Postpone(at, intent.version, 0.0))
-                    elif await backend.run(Abort(at, intent.version, intent.held_until)):
-                        failed[at] = self._calls.error(error, f"write {decode_key(at[1])!r}")
         return failed
 
     async def _write(

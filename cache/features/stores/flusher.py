@@ -13,7 +13,7 @@ from typing import Final
 from cache.asyncio_cleanup import time_limit
 from cache.codec import decode_key
 from cache.errors import CacheError
-from cache.features.backend import Backend
+from cache.features.backend import Backend, run_each
 from cache.features.stores.calls import Calls, is_unknown
 from cache.features.stores.config import StoreConfig, overrides
 from cache.features.stores.operations import CountPending, Finish, Pending, Postpone, Take
@@ -88,14 +88,15 @@ class Flusher:
         backend, wanted = self._backend, self._config.batch_max >> self._failures or 1
         lease = 2 * (self._config.timeout + 1)
         parts = [counting.at for counting, (count, _) in await self.counts() if count]
+        # A call must begin so early that it ends within the lease. Otherwise it could follow a later write.
+        begins_until = backend.monotonic() + lease / 2
         for part in backend.random.sample(parts, len(parts)):
             takes = [Take(part, wanted - len(writes), lease, retries_early)] * (
                 len(writes) < wanted
             )
             for _, taken in await backend.run_parts(takes):
                 writes |= {backend.locate(self._name, key): one for key, one in taken.items()}
-        # A call must begin so early that it ends within the lease. Otherwise it could follow a later write.
-        begins_until, left = backend.monotonic() + lease / 2, list(batches(self._config, writes))
+        left = list(batches(self._config, writes))
         has_stored, is_down = False, False
         try:
             while left and not is_down and backend.monotonic() < begins_until:
@@ -112,8 +113,7 @@ class Flusher:
                     await self._postpone(batch, error)
                 else:
                     has_stored, self._failures = True, 0
-                    for at, pending in batch.items():
-                        await backend.run(Finish(at, pending.version))
+                    await run_each(backend, [Finish(at, one.version) for at, one in batch.items()])
                 for at in batch:
                     del writes[at]
         finally:

@@ -91,6 +91,7 @@ def _tidy(rows: Rows, prefix: bytes, now: float) -> None:
 
 
 def _remove(rows: Rows, key: bytes) -> None:
+    rows.signal(locate(TOPICS, b""))
     rows.records.remove(LISTENERS, key)
     if not rows.records.has(LISTENERS, key[:-8]):
         rows.logs.drop(_log_of(key[:-8]))
@@ -145,6 +146,7 @@ class Subscribe(Operation[bytes], frozen=True):
             _tidy(rows, b"", now)
         listener = Listener(self.name, rows.caller, self.queue_max, self.queue_bytes_max)
         rows.records.put(LISTENERS, key + self.id, encode(listener))
+        rows.signal(locate(TOPICS, b""))
         return rows.logs.end(_log_of(key)) or rows.logs.append(_log_of(key), b"", now)
 
 
@@ -178,14 +180,18 @@ class Receive(Operation[list[Message] | None], frozen=True):
 
 
 class CountListeners(Operation[TopicCounts], frozen=True):
-    """Returns the numbers of subscribers."""
+    """Returns the numbers of subscribers. Each change signals the address with the empty key."""
 
+    of_others: bool = False
     writes = False
 
     def apply(self, rows: Rows, now: float) -> TopicCounts:
         topics, patterns = (
             Counter(
-                one.name for listeners in _listeners(rows, kind, now).values() for one in listeners
+                one.name
+                for listeners in _listeners(rows, kind, now).values()
+                for one in listeners
+                if not (self.of_others and one.holder == rows.caller)
             )
             for kind in (TOPIC, PATTERN)
         )
@@ -228,9 +234,11 @@ class Subscription(Stream[TopicMessage]):
         return f"<Subscription {self._subscribe.name!r}>"
 
     async def _open(self, at: At) -> bytes:
+        self._backend.subscriptions[self._id] = at[1][:1], self._subscribe.name
         return await self._backend.run(self._subscribe)
 
     def _leave(self, at: At) -> None:
+        self._backend.subscriptions.pop(self._id, None)
         self._backend.send(Unsubscribe(at, self._id))
 
     async def _fetch(self, at: At, after: bytes) -> list[Message]:

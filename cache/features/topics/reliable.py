@@ -10,7 +10,7 @@ from cache.codec import decode_value, encode_value
 from cache.errors import ConfigError
 from cache.features.backend import Backend
 from cache.features.streams import FETCH, Stream, pack_position, unpack_position
-from cache.features.topics.plain import check_counts, check_topic
+from cache.features.topics.plain import Topic, check_counts, check_topic
 from cache.store.addresses import At
 from cache.store.operation import Operation
 from cache.store.records import PLACE, Message, number_of
@@ -80,6 +80,7 @@ class ReliableSubscription(Stream[ReliableMessage]):
         self._backend = backend
         self._topic = at[1].decode()
         self._read = after
+        self._missed = 0
 
     def __repr__(self) -> str:
         return f"<ReliableSubscription {self._topic!r}>"
@@ -97,9 +98,13 @@ class ReliableSubscription(Stream[ReliableMessage]):
     async def _fetch(self, at: At, after: bytes) -> list[Message]:
         return (await self._backend.run(ReadLog(at, after, FETCH)))[0]
 
-    def _take(self, at: At, message: Message) -> ReliableMessage:
+    def _take(self, at: At, message: Message) -> ReliableMessage | None:
+        if not message.value:  # The reader was beyond the end. The next message tells of the gap.
+            self._missed = 1
+            return None
         self._read = message.place
         missed = number_of(message.place) - 1 if message.missed is None else message.missed
+        missed, self._missed = missed + self._missed, 0
         value = decode_value(message.value)
         return ReliableMessage(self._topic, value, message.place.hex(), self.position, missed)
 
@@ -145,3 +150,12 @@ class ReliableTopic:
             return ReliableSubscription(self._backend, self._at, PLACE.pack(*max(places)))
         except (ValueError, struct.error) as error:
             raise ConfigError(f"after={after!r:.80}: give the `position` of a message") from error
+
+
+def topic_of(
+    backend: Backend, name: str, *, reliable: bool, capacity: int, capacity_bytes: int
+) -> Topic | ReliableTopic:
+    """Return a topic of either kind; see `Cache.topic`."""
+    if reliable:
+        return ReliableTopic(backend, name, capacity=capacity, capacity_bytes=capacity_bytes)
+    return Topic(backend, name)
