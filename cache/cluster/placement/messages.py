@@ -55,6 +55,8 @@ class Report(WireMessage, frozen=True, tag=31):
     """The joining replicas of its partitions that are complete, and that its writes wait for."""
     lagging: tuple[MemberId, ...] = ()
     healed: tuple[Partition, ...] = ()
+    was_courted: bool = False
+    """Whether an outsider has begun a round here and not ended it. Its side may go on from this table."""
 
 
 class Store(WireMessage, frozen=True, tag=32):

@@ -114,8 +114,13 @@ class _Draft:
         self.has_lost_member = any(
             self._names.get(one) not in self._present for one in base.present
         )
-        self.is_new_branch = self._is_first or self.has_lost_member or bool(self._forks)
-        self.has_strangers = any(one.table_id != base.id for one in survey.reports.values())
+        was_courted = any(one.was_courted for one in survey.reports.values())
+        self.is_new_branch = (
+            self._is_first or self.has_lost_member or bool(self._forks) or was_courted
+        )
+        self.has_strangers = was_courted or any(
+            one.table_id != base.id for one in survey.reports.values()
+        )
         self._owners = {
             member: report
             for member, report in survey.reports.items()
@@ -136,7 +141,7 @@ class _Draft:
                 if (report := survey.heir_of(seat, table)) is not None:
                     self._names[seat.id] = report.seat.id
                     self._seat(report, seat if table is base else None, now)
-                elif seat.store not in {one.store for one in self.seats.values() if one.store}:
+                elif self._is_news(seat):
                     absent_at = now if seat.absent_at is None else seat.absent_at
                     absent_at = now - ABSENCE if self._is_first else absent_at
                     patience = (
@@ -148,6 +153,12 @@ class _Draft:
         for report in survey.reports.values():
             if report.wish == "stay":
                 self._seat(report, None, now)
+
+    def _is_news(self, seat: Seat) -> bool:
+        """Return whether a silent member has no seat yet, or has served on another side until now."""
+        if seat.absent_at is None and seat.id in self.seats:
+            return self.seats[seat.id].absent_at is not None
+        return seat.store not in {one.store for one in self.seats.values() if one.store}
 
     def _seat(self, report: Report, earlier: Seat | None, now: float) -> None:
         seat, survey = report.seat, self._survey
@@ -244,49 +255,50 @@ class _Draft:
         healing = tuple(
             replace(one, source=self._names.get(one.source, one.source)) for one in row.healing
         )
-        if not replicas or any(one.source not in self._present for one in healing):
-            return Row()
+        sources = {one.source for one in healing}
+        if not replicas or not sources <= self._present | self.awaited:
+            return Row(lost=self._id if healing else max(row.epoch, row.lost))
         joining = _without(self._renamed(_without(row.holders, lagging)), replicas)
-        is_same = replicas[0] == row.owner and not self.is_new_branch
-        return Row(row.epoch if is_same else self._id, replicas, joining, row.born, healing)
+        goes_on = (
+            replicas[0] == row.owner and row.owner in self._base.present and not self.is_new_branch
+        )
+        epoch = row.epoch if goes_on or replicas[0] not in self._present else self._id
+        return Row(epoch, replicas, joining, row.born, healing, row.lost)
 
     def _renamed(self, members: Holders) -> Holders:
         return tuple(self._names[one] for one in members if one in self._names)
 
     def _merged(self, partition: int) -> Row:
         """Return the row of the side with the most to offer. The others become its `healing`."""
-        sides = []
-        for table in (self._base, *self._forks):
+        sides = (self._base, *self._forks)
+
+        def offer(table: Table) -> tuple[bool, ...]:
             row = table.rows[partition]
-            since = max(
-                table.parted_at(other) for other in (self._base, *self._forks) if other is not table
-            )
-            sources = [
-                one
-                for one in self._heirs(table, row)
-                if one.table and table.descends_from(one.table)
-            ]
-            is_blank = not since or version_of(row.born) > since
-            rank = (
-                table is self._base or since > 0,
-                bool(sources),
-                not is_blank,
-                table is self._base,
-            )
-            has_served = row.owner in table.present and version_of(row.epoch) > since
-            sides.append((rank, row, sources, since, is_blank, has_served))
-        (_, chosen, *_), *others = sorted(sides, key=lambda one: one[0], reverse=True)
+            since = max(table.parted_at(other) for other in sides if other is not table)
+            is_base, is_old = table is self._base, version_of(row.born) <= since
+            return is_base or since > 0, bool(self._holders(table, row)), is_old, is_base
+
+        best = max(sides, key=offer)
+        chosen = best.rows[partition]
         healing = chosen.healing
-        for _, row, sources, since, is_blank, has_served in others:
-            if has_served:  # Without a source, the row names nobody, and so begins empty.
-                source = sources[0].seat.id if sources else MemberId("")
-                healing += (*row.healing, Healing(source, since, is_blank))
+        for table in (one for one in sides if one is not best):
+            row, since = table.rows[partition], table.parted_at(best)
+            has_served = version_of(row.epoch) > since
+            lost = max(row.lost, chosen.lost) if since else row.lost
+            if version_of(lost) > since or (has_served and row.healing):
+                return Row(lost=self._id)  # Nobody can tell which keys a side has written.
+            if has_served:
+                source = next(iter(self._holders(table, row)), row.replicas[0])
+                healing += (Healing(source, since, not since or version_of(row.born) > since),)
         return replace(chosen, joining=(), healing=healing)
 
-    def _heirs(self, table: Table, row: Row) -> list[Report]:
+    def _holders(self, table: Table, row: Row) -> list[MemberId]:
+        """Return the members that have reported, and that have a row's writes as of its table."""
         seats: Mapping[MemberId, Seat] = table.present
         reports = (self._survey.heir_of(seats[one], table) for one in row.replicas if one in seats)
-        return [report for report in reports if report is not None]
+        return [
+            one.seat.id for one in reports if one and one.table and table.descends_from(one.table)
+        ]
 
     def step(self, row: Row, target: Holders) -> Row:
         """Return a row that is one step closer to its target."""
@@ -294,14 +306,15 @@ class _Draft:
         if not row.replicas:
             if not here:
                 return row
-            return Row(self._id, here[:1], _without(target, here[:1]), self._id)
+            return Row(self._id, here[:1], _without(target, here[:1]), self._id, lost=row.lost)
         if row.healing or row.owner not in self._present:
             return row
         joining, replicas = _without(target, row.replicas), row.replicas
         if here and not any(one in self._present for one in joining):
             # The others stay while they are the only replacement of an absent member.
             replicas = here + _without(replicas, here)[: len(joining)]
-        return Row(row.epoch if replicas[0] == row.owner else self._id, replicas, joining, row.born)
+        epoch = row.epoch if replicas[0] == row.owner else self._id
+        return replace(row, epoch=epoch, replicas=replicas, joining=joining)
 
 
 def _needed_by(row: Row) -> Holders:

@@ -43,6 +43,7 @@ class Standing:
         self._granted = dict.fromkeys(earlier, now + timing.lease)
         self._held: dict[MemberId, float] = {}
         self._witnessed: dict[MemberId, None] = {}
+        self._is_courted = False
         self._seen_at = now
         self._stalled_at = -math.inf
 
@@ -58,8 +59,12 @@ class Standing:
         """Promise if possible, and return this machine's part of a report."""
         self.tick(now)
         ballot = message.version, message.coordinator
+        was_courted = self._is_courted
         if message.version > self.promised[0] or ballot == self.promised:
             self.promised, self.gathered_at = ballot, now
+            self._is_courted |= (
+                self.effective is not None and ballot[1] not in self.effective.present
+            )
         table_id = self.stored.id if self.stored else 0
         return Report(
             seat,
@@ -71,6 +76,7 @@ class Standing:
             self.is_serving(now),
             self._stalled_at > self.committed_at,
             tuple(self._witnessed),
+            was_courted=was_courted,
         )
 
     def store(self, message: Store, now: float) -> float | None:
@@ -101,7 +107,7 @@ class Standing:
             return False
         self.is_effective, self.refusal, self.committed_at = True, None, self.gathered_at
         self.effective = self.stored if self._me in self.stored.present else None
-        self._confirmed_until = self.gathered_at + CONFIRMED
+        self._confirmed_until, self._is_courted = self.gathered_at + CONFIRMED, False
         present = self.stored.present
         self._held = {member: until for member, until in self._held.items() if member in present}
         self._witnessed = {member: None for member in self._witnessed if member in present}

@@ -69,7 +69,7 @@ class Row(Struct, frozen=True, array_like=True):
     """The holders of one partition."""
 
     epoch: Number = 0
-    """The id of the table that last changed its owner, or that last went without a member."""
+    """The id of the last table that changed its owner or went without a member, with the owner present."""
     replicas: tuple[MemberId, ...] = ()
     """The members that are in sync: each has every acknowledged write. The first is the owner."""
     joining: tuple[MemberId, ...] = ()
@@ -77,6 +77,8 @@ class Row(Struct, frozen=True, array_like=True):
     born: Number = 0
     """The id of the table in which the partition last began empty."""
     healing: tuple[Healing, ...] = ()
+    lost: Number = 0
+    """The last epoch whose writes are lost."""
 
     @property
     def owner(self) -> MemberId | None:

@@ -113,8 +113,8 @@ class Healer:
         )
 
     def due(self) -> list[Lead]:
-        """Return the partitions that wait for `heal`."""
-        leads = self._owner.leads
+        """Return the partitions that wait for `heal`, and whose sources are present."""
+        leads, present = self._owner.leads, self._placement.table.present
         self._done = {
             lead: healing
             for lead, healing in self._done.items()
@@ -124,6 +124,7 @@ class Healer:
             one
             for one in leads.values()
             if one.row.healing and self._done.get(one) != one.row.healing
+            if all(healing.source in present for healing in one.row.healing)
         ]
 
     async def heal(self) -> None:
@@ -147,6 +148,8 @@ class Healer:
 
     async def _heal(self, lead: Lead) -> None:
         table, healings = self._placement.table, lead.row.healing
+        if any(one.source not in table.present for one in healings):
+            return
         for healing in (one for one in healings if one not in self._done.get(lead, ())):
             theirs, is_known = await self._fetch(table, lead.partition, healing)
             if self._owner.leads.get(lead.partition) is not lead or lead.row.healing != healings:

@@ -156,12 +156,13 @@ class Watch:
         if table.id in self._stored:
             return
         earlier = [one for one in self._stored.values() if table.descends_from(one)]
-        self._stored[table.id] = table
         self._say(f"stored {describe(table)}")
         if not earlier:
             self.clusters[table.id] = table.id
             self._check_beginning(table)
+            self._stored[table.id] = table
             return
+        self._stored[table.id] = table
         base = max(earlier, key=lambda one: one.id)
         self.clusters[table.id] = self.clusters[base.id]
         if all(base.descends_from(one) for one in earlier):
@@ -171,12 +172,19 @@ class Watch:
         if not self.effective:
             return
         self.counts["clusters begun empty"] += 1
-        last = next(reversed(self.effective.values()))
-        if 2 * sum(seat.id in table.present for seat in last.voters) > len(last.voters):
-            self._fail(f"most members of {describe(last)} begin empty")
-        elif not self._has_network_faults and not any(
-            self._is_lost(one, table) for one in last.seats
+        last, newest = (next(reversed(one.values())) for one in (self.effective, self._stored))
+        if all(
+            2 * sum(seat.id in table.present for seat in one.voters) > len(one.voters)
+            for one in (last, newest)
         ):
+            self._fail(f"most members of {describe(last)} begin empty")
+        # A new store cannot tell a full stop from a first start.
+        is_first = not (
+            {seat.store for seat in last.seats} & {seat.store for seat in table.voters}
+            or any(host.node and not host.is_leaving for host in self._stage.hosts)
+        )
+        has_cause = self._has_network_faults or any(self._is_lost(one, table) for one in last.seats)
+        if not has_cause and not is_first:
             self._fail(f"a cluster begins empty, although all stores of {describe(last)} are there")
 
     def _check_losses(self, base: Table, table: Table) -> None:
@@ -198,7 +206,7 @@ class Watch:
             self._stir()
             for partition, row in enumerate(table.rows):
                 if (
-                    row.owner
+                    row.owner in table.present
                     and self._owners.setdefault((partition, row.epoch), row.owner) != row.owner
                 ):
                     self._fail(f"partition {partition} has two owners in one epoch")
@@ -209,20 +217,25 @@ class Watch:
         earlier = [one for one in self.effective.values() if table.descends_from(one)]
         if not earlier or self.lets_all_serve:
             return
-        base, stores = max(earlier, key=lambda one: one.id), {one.store for one in table.voters}
-        staying = sum(seat.store in stores for seat in base.voters)
-        missing = [
-            seat
-            for seat in base.voters
-            if seat.store not in stores and self._runs(seat)
-            if not ((host := self._host_of(seat)) and host.is_leaving)
+        heads = [
+            one
+            for one in earlier
+            if not any(two is not one and two.descends_from(one) for two in earlier)
         ]
-        if staying < len(missing):
-            self._fail(f"a minority of {describe(base)} serves")
+        if all(self._is_minority(table, head) for head in heads):
+            self._fail(f"a minority of {describe(heads[0])} serves")
         for other in self.effective.values():
             is_later = self.served[other.id][0] > self.served[self._first_of(table)][0]
             if is_later and are_apart(table, other) and not self._has_network_faults:
                 self._fail(f"without a cut, {describe(table)} goes on beside {describe(other)}")
+
+    def _is_minority(self, table: Table, base: Table) -> bool:
+        stores = {seat.store for seat in table.voters}
+        leaving = {host.shelf.id for host in self._stage.hosts if host.shelf and host.is_leaving}
+        missing = [
+            one for one in base.voters if one.store not in stores | leaving and self._runs(one)
+        ]
+        return sum(seat.store in stores for seat in base.voters) < len(missing)
 
     def _first_of(self, table: Table) -> int:
         cluster = self.clusters[table.id]

@@ -9,7 +9,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    5: "b465be3c76869b28",
+    5: "87cc09c8b488561b",
 }
 """The schema of each version. The entry of a released version never changes."""
 
