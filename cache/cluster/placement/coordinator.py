@@ -138,6 +138,8 @@ class Coordinator:
             if not await self._store(plan, addresses, offset):
                 return False
             _log(plan.table, verdict, survey)
+            if verdict.missing and any(seat.has_workers for seat in plan.table.seats):
+                await asyncio.sleep(self._timing.lease)  # A dead member's workers read that long.
         elif not any(report.is_effective for report in survey.reports.values()):
             await asyncio.sleep(self._timing.lease)  # Its round may have ended before the leases.
         await self._ask(addresses, replace(commit, table_id=plan.table.id))

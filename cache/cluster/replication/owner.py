@@ -12,6 +12,7 @@ from msgspec.msgpack import encode
 from cache.cluster.ids import MemberId
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Row, Table
+from cache.cluster.placement.timing import DRIFT
 from cache.cluster.replication.feed import Feed
 from cache.cluster.replication.history import UNKNOWN
 from cache.cluster.replication.leads import Lead, Link
@@ -183,8 +184,11 @@ class Owner:
                 ).append(lead)
             self._groups = standing.effective, standing.stored, (groups := list(found.values()))
         origin = self._store.now() - self._placement.clock.monotonic()
+        latest = math.inf
+        if self._shelf.has_workers:  # They outlive this member, and a sole replica needs no lease.
+            latest = self._store.now() + DRIFT * self._placement.timing.lease
         for leads in groups:
-            until = standing.serves_until(leads[0].partition) + origin
+            until = min(standing.serves_until(leads[0].partition) + origin, latest)
             if self.why_unreadable(leads[0].row) is not None:
                 until = -math.inf
             for lead in leads:
