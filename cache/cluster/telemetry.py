@@ -17,9 +17,9 @@ from itertools import count
 from typing import Any, Final
 
 from cache.cluster.calls.backend import ClusterBackend
-from cache.cluster.calls.lines import Lines, Requests
+from cache.cluster.calls.lines import Lines, PlainLines, Requests, checked
 from cache.cluster.calls.messages import Read, Run
-from cache.cluster.calls.parts import is_narrowed
+from cache.cluster.calls.router import is_narrowed
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.facade import NodeFacade
 from cache.cluster.ids import Address
@@ -234,7 +234,7 @@ class _Spans:
         )
 
 
-class _TracedLines:
+class _TracedLines(PlainLines):
     """`Lines` for one traced call."""
 
     def __init__(self, lines: Lines, spans: _Spans) -> None:
@@ -251,7 +251,8 @@ class _TracedLines:
             replies = await self._lines.exchange(
                 [(to, one) for to, _, one in sent], timeout, **options
             )
-            return replies
+            pairs = zip(requests, replies, strict=True)
+            return [reply and checked(request, reply) for (_, request), reply in pairs]
         finally:
             for (_, span, _), reply in zip(sent, replies, strict=True):
                 if span is not None:

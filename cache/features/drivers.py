@@ -23,6 +23,9 @@ R = TypeVar("R")
 
 _BLOCKING: Final = object()
 
+_blocked: Final[set[asyncio.AbstractEventLoop]] = set()
+"""The loops that wait for a `drive` in one of their callbacks."""
+
 TIMER_THREAD_IDLE: Final = 1.0
 """Seconds without a timer after which their thread ends."""
 
@@ -31,7 +34,11 @@ def drive(steps: Coroutine[Any, Any, R]) -> R:  # Any: only `is_blocking` yields
     """Run a feature's coroutine in this thread, and return its result."""
     outcome: list[R] = []
     runner = _keeping(steps, outcome)
+    if (loop := running_loop()) is not None and loop in _blocked:
+        loop = None
     try:
+        if loop is not None:
+            _blocked.add(loop)
         next(runner, None)  # Most calls end here, and an exception would take longer than this.
         while not outcome:
             with suppress(StopIteration):
@@ -43,6 +50,8 @@ def drive(steps: Coroutine[Any, Any, R]) -> R:  # Any: only `is_blocking` yields
             raise error.__cause__ from None
         raise
     finally:
+        if loop is not None:
+            _blocked.discard(loop)
         if not outcome:
             steps.close()  # A signal handler may raise between two steps.
 
@@ -50,6 +59,12 @@ def drive(steps: Coroutine[Any, Any, R]) -> R:  # Any: only `is_blocking` yields
 @coroutine
 def _keeping(steps: Any, outcome: list[R]) -> Generator[None, object, None]:  # Any: a coroutine
     outcome.append((yield from steps))
+
+
+def driving_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the loop that runs the caller, or None under `drive`. Unlike `is_blocking`, it never waits."""
+    loop = running_loop()
+    return None if loop in _blocked else loop
 
 
 @coroutine

@@ -275,8 +275,11 @@ class Store:
                 files.recent.setdefault(name, {})[key if type(key) is str else at[1]] = remembered
         return value
 
-    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
-        """Return `peek` of each key. Remembered rows share one reading of the clock."""
+    def peek_many(self, name: str, keys: list[Key], room: float = math.inf) -> list[bytes | None]:
+        """Return `peek` of each key, and stop once it has read `room` bytes from the files.
+
+        Remembered rows share one reading of the clock.
+        """
         files, moment = self.files, self.monotonic()
         recent = files.recent.get(name, {}) if moment < files.trusted_until else {}
         stamps, reads, values = files.header.stamps, files.header.reads, []
@@ -285,7 +288,10 @@ class Store:
                 recent.get(key, _FORGOTTEN) if type(key) is str else _FORGOTTEN
             )
             if moment >= until or stamps[slot >> STAMP_SHIFT] != stamp:
-                value = self.peek(name, key)
+                if room < 0:
+                    break
+                if type(value := self.peek(name, key)) is bytes:
+                    room -= len(value)
             elif value is not None:
                 reads[slot] = moment
             values.append(value)

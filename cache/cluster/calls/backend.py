@@ -1,7 +1,7 @@
 """`ClusterBackend`: sends each operation to the owner of its key, and repeats it until it has an outcome.
 
-Members and clients, blocking and async callers all run this code. They differ in their `Lines`, and in how they
-learn the `Routes`. All attempts of a write carry one number, so it takes effect once.
+Members and clients, blocking and async callers all run this code. They differ in their `Lines`, and in how
+they learn the `Routes`. All attempts of a write carry one number, so it takes effect once.
 """
 
 from __future__ import annotations
@@ -14,25 +14,24 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from cache.cluster.calls.lines import BUNDLE_BYTES, BUNDLE_ITEMS, Lines
+from cache.cluster.calls.lines import Lines, Outcome, message_bytes, outcomes_of
 from cache.cluster.calls.messages import (
     AGAIN,
     MOVED,
+    SLOW,
     Attempt,
     Marks,
-    Ran,
+    Raised,
     Read,
     Routes,
     Run,
-    Values,
     Watch,
 )
 from cache.cluster.calls.operations import decode_result, encode_operation, error_of
-from cache.cluster.calls.parts import Parts, is_narrowed
+from cache.cluster.calls.router import ITEM_BYTES, Lane, Router
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
 from cache.cluster.near.copies import NearCaches
-from cache.codec import check_key, encode_key
 from cache.entries import UNKNOWN
 from cache.errors import (
     CacheError,
@@ -43,7 +42,6 @@ from cache.errors import (
     OperationTimeoutError,
     OverloadedError,
     RejectedError,
-    RemoteProtocolError,
     ResultLostError,
     UnavailableError,
 )
@@ -55,11 +53,9 @@ from cache.store.addresses import (
     SLOT_SHIFT,
     At,
     locate_in_cluster,
-    partition_of,
     parts_in_cluster,
 )
 from cache.store.counts import Tally
-from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
 from cache.store.policies import Rules
 from cache.store.rows import Totals
@@ -70,10 +66,15 @@ PAUSE_MIN: Final = 0.001
 PAUSE_MAX: Final = 0.05
 """The bounds of the pause before another attempt. It grows with the time that the call has taken."""
 
+PAUSE_SHARE: Final = 0.0001
+"""Seconds that a pause grows for each other call that pauses, so that their attempts leave the loop free."""
+
 MARKS_MAX: Final = 4096
 WATCH_SECONDS_MAX: Final = 5.0
 
 _WAITING: Final = object()
+_SETTLED: Final = frozenset({bytes, type(None), type(UNKNOWN)})
+_NO_TARGETS: Final[Mapping[object, None]] = {}
 
 
 class _Call:
@@ -93,15 +94,29 @@ class _Call:
         except CodecError as error:
             self.outcome = error
 
+    def take(self, outcome: Outcome, sent_at: float) -> None:
+        """End the call, or keep it for another attempt. The owner's errors are final, except for doubts."""
+        if isinstance(outcome, bytes):
+            self.outcome = decode_result(self.operation, outcome)
+        elif outcome == AGAIN:  # It may have run, and only its result found no room.
+            self._doubt(sent_at)
+        elif isinstance(outcome, (Raised, CacheError)):
+            error = error_of(outcome) if isinstance(outcome, Raised) else outcome
+            if isinstance(error, IndeterminateError) and not isinstance(error, ResultLostError):
+                self.error = error
+                self._doubt(sent_at)
+            elif error is not outcome or not _is_passing(error):
+                self.fail(error)
+            elif not self.doubt_since:
+                self.error = error
+
+    def _doubt(self, sent_at: float) -> None:
+        self.doubt_since = self.doubt_since or sent_at or 1e-9
+
     def fail(self, error: CacheError) -> None:
-        is_hidden = (
-            self.doubt_since and self.number and isinstance(error, (RejectedError, ClosedError))
-        )
-        self.outcome = (
-            IndeterminateError(f"an earlier attempt may have been applied; {error}")
-            if is_hidden
-            else error
-        )
+        if self.doubt_since and self.number and isinstance(error, (RejectedError, ClosedError)):
+            error = IndeterminateError(f"an earlier attempt may have been applied; {error}")
+        self.outcome = error
 
 
 class ClusterBackend(ABC):
@@ -120,9 +135,11 @@ class ClusterBackend(ABC):
         self.near = NearCaches()
         self.subscriptions: dict[bytes, tuple[bytes, str]] = {}
         self.routes: Routes | None = None
+        """`_use` changes them."""
         self.is_closed = False
         self.retries = 0
-        self._parts: Parts | None = None
+        self._router: Router | None = None
+        self._room = message_bytes(config.limits.frame_bytes_max)
         self._marks: dict[At, int] = {}
         self._begin_anew()
 
@@ -131,8 +148,13 @@ class ClusterBackend(ABC):
         self._caller = self.random.getrandbits(62) + 1
         self._numbering = threading.RLock()
         self._next_number = 1
+        self._pausing = 0
         self._open: dict[int, None] = {}
         """The first number of each running batch of writes, ascending."""
+
+    def _use(self, routes: Routes | None) -> None:
+        self._router = None if routes is None else Router(routes, self.config.limits.key_bytes_max)
+        self.routes = routes
 
     @abstractmethod
     async def lines(self) -> Lines:
@@ -150,6 +172,23 @@ class ClusterBackend(ABC):
     def rules(self, name: str) -> Rules:
         """Return the policy of a map."""
 
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """The name of this process for others."""
+
+    @abstractmethod
+    def peek(self, name: str, key: Key) -> bytes | None:
+        """Return the value of a key that this process can read from a store, or `UNKNOWN`."""
+
+    @abstractmethod
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key."""
+
+    @abstractmethod
+    def send(self, operation: Operation[R]) -> None:
+        """See `Backend.send`."""
+
     def totals_here(self, name: str) -> Totals:
         """Return the totals of a map in the store that this process reads, backups included."""
         return Totals()
@@ -165,12 +204,7 @@ class ClusterBackend(ABC):
 
     def owner_of(self, at: At) -> Address | None:
         """Return the address of the owner of a key or a narrowed part, or None if there is none."""
-        if (routes := self.routes) is None:
-            return None
-        count = len(routes.owners)
-        return routes.owners[
-            min(scope_of(at[1])) % count if is_narrowed(at) else partition_of(at[2], count)
-        ]
+        return None if (router := self._router) is None else router.owner_of(at)
 
     async def pause(self, lines: Lines, hint: Address | None, began_at: float) -> bool:
         """Look for newer routes, and wait a little without them. Return False once the time is up."""
@@ -180,7 +214,15 @@ class ClusterBackend(ABC):
         self.retries += 1
         await self._find_routes(lines, hint, began_at + self.timeout)
         if self.routes is routes:
-            await self._wait_for_routes(min(PAUSE_MIN + waited / 4, PAUSE_MAX))
+            seconds = min(PAUSE_MIN + waited / 4, PAUSE_MAX) + self._pausing * PAUSE_SHARE
+            self._pausing += 1
+            try:
+                await self._wait_for_routes(min(seconds, self.timeout - waited))
+            finally:
+                self._pausing -= 1
+        return self._has_time(began_at)
+
+    def _has_time(self, began_at: float) -> bool:
         return self.monotonic() - began_at < self.timeout
 
     async def _wait_for_routes(self, seconds: float) -> None:
@@ -208,137 +250,176 @@ class ClusterBackend(ABC):
         if is_gathering(self):
             return [UNKNOWN] * len(keys)
         lines, began_at = await self.lines(), self.monotonic()
-        values: list[Any] = [MOVED] * len(keys)  # Any: values and codes
-        left, error = list(range(len(keys))), None
+        outcome: Outcome = AGAIN
+        if len(keys) == 1 and (router := self._router) is not None:
+            key = keys[0]
+            known = router.targets.get(name, _NO_TARGETS).get(key) if type(key) is str else None
+            if (target := known or router.target(name, key)) is not None:
+                outcome = await lines.read(target, self.timeout)
+                if type(outcome) is bytes or outcome is None:
+                    return [outcome]
+        return await self._fetch(lines, name, keys, [outcome] * len(keys), began_at)
+
+    async def _fetch(
+        self, lines: Lines, name: str, keys: list[Key], values: list[Any], began_at: float
+    ) -> list[bytes | None]:
+        """Replace codes and errors in `values`, which are the outcomes of the last attempt for each key."""
+        # Any: an `Outcome`, and in the end a result.
+        hint, has_progress = None, True
+        left: Sequence[int] = range(len(keys))
+        outcomes = dict.fromkeys(values[:1])
         while True:
-            reads, hint = self._reads(name, keys, left), None
-            seconds = began_at + self.timeout - self.monotonic()
-            if len(reads) == 1:
-                replies: Sequence[object] = [await lines.call(reads[0][0], reads[0][1], seconds)]
-            else:
-                replies = await lines.exchange([read[:2] for read in reads], seconds)
-            for (address, _, indexes), reply in zip(reads, replies, strict=True):
-                if type(reply) is Values:
-                    hint = address if MOVED in reply.outcomes else hint
-                    for index, value in zip(indexes, reply.outcomes, strict=True):
-                        values[index] = value
-                elif not _is_passing(error := _as_error(reply)):
-                    raise error
-            left = [index for index in left if values[index] in (MOVED, AGAIN)]
+            if errors := [one for one in outcomes if isinstance(one, CacheError)]:
+                if final := [one for one in errors if not _is_passing(one)]:
+                    raise final[0]
+            if SLOW in outcomes:
+                left = [index for index in left if values[index] != SLOW]
+                values = [UNKNOWN if type(one) is int and one == SLOW else one for one in values]
             if not left:
-                return [UNKNOWN if type(value) is int else value for value in values]
-            if any(values[index] == MOVED for index in left) or error is not None:
+                return values
+            if errors or MOVED in outcomes or not has_progress:
                 if not await self.pause(lines, hint, began_at):
-                    raise self.gave_up(error)
+                    raise self.gave_up(errors[0] if errors else None)
+            reads, hint = self._reads(name, keys, left), None
+            requests = [(lane[0], read) for lane, (read, _) in reads.items()]
+            replies = await lines.exchange(requests, began_at + self.timeout - self.monotonic())
+            for (lane, (_, indexes)), reply in zip(reads.items(), replies, strict=True):
+                found = outcomes_of(reply, len(indexes))
+                hint = lane[0] if int in map(type, found) and MOVED in found else hint
+                for index, value in zip(indexes, found, strict=True):
+                    values[index] = value
+            if _SETTLED.issuperset(map(type, values)):
+                return values
+            count, left = len(left), [one for one in left if type(values[one]) not in _SETTLED]
+            outcomes = dict.fromkeys(values[one] for one in left)
+            is_full = bool(reads) and AGAIN in outcomes
+            has_progress = len(left) < count or (is_full and self._has_time(began_at))
 
     def _reads(
-        self, name: str, keys: list[Key], indexes: list[int]
-    ) -> list[tuple[Address, Read, list[int]]]:
-        if (routes := self.routes) is None:
-            return []
-        owners, count, limit = routes.owners, len(routes.owners), self.config.limits.key_bytes_max
-        reads: dict[Address, tuple[Address, Read, list[int]]] = {}
+        self, name: str, keys: list[Key], indexes: Sequence[int]
+    ) -> dict[Lane, tuple[Read, list[int]]]:
+        """Return the next request to each owner, with the indexes of its keys."""
+        reads: dict[Lane, tuple[Read, list[int]]] = {}
+        if (router := self._router) is None:
+            return reads
+        known, room = router.targets.get(name, _NO_TARGETS).get, self._room
         for index in indexes:
             key = keys[index]
-            if len(encoded := encode_key(key)) > limit:
-                check_key(encoded, limit)
-            partition = (locate_in_cluster(name, encoded)[2] >> SLOT_SHIFT) * count >> 16
-            if (address := owners[partition]) is not None:
-                if (found := reads.get(address)) is None:
-                    found = reads[address] = address, Read(name, count, [], []), []
-                found[1].partitions.append(partition)
-                found[1].keys.append(key if type(key) is str else (encoded,))
-                found[2].append(index)
-        return list(reads.values())
+            target = (known(key) if type(key) is str else None) or router.target(name, key)
+            if target is not None:
+                lane, partition, wire_key, size = target
+                read, some = reads.get(lane) or reads.setdefault(
+                    lane, (Read(*lane[1:], [], []), [])
+                )
+                read.partitions.append(partition)
+                read.keys.append(wire_key)
+                some.append(index)
+                if (room := room - size) < 0:
+                    break
+        return reads
 
     # -- operations ----------------------------------------------------------------------------
 
     async def run(self, operation: Operation[R]) -> R:
         """Run an operation once; see `Backend.run`."""
-        gathered = is_gathering(self) and await hand_over(operation)
-        (outcome,) = gathered or await self.run_all([operation])
+        if is_gathering(self) and (gathered := await hand_over(operation)):
+            outcome = gathered[0]
+        elif operation.is_wide or self._router is None:
+            (outcome,) = await self.run_all([operation])
+        else:
+            lines, began_at = await self.lines(), self.monotonic()
+            first, over = self._take_numbers(1)
+            try:
+                call, address = _Call(operation, first), self.owner_of(operation.at)
+                if address is not None and call.outcome is _WAITING:
+                    attempt = call.number, 0.0, call.body
+                    call.take(
+                        await lines.run(address, self._caller, over, attempt, self.timeout),
+                        began_at,
+                    )
+                if call.outcome is _WAITING:
+                    await self._finish(lines, [call], began_at, is_due=call.error is None)
+            finally:
+                self._end_numbers(first, (operation,))
+            outcome = call.outcome
         if isinstance(outcome, CacheError):
             raise outcome
-        return outcome
+        return outcome  # type: ignore[no-any-return]
 
     async def run_all(self, operations: Sequence[Operation[R]]) -> list[R | CacheError]:
         """Run operations in any order, and return the result or the error of each."""
         lines, began_at = await self.lines(), self.monotonic()
-        with self._numbering:
-            first, self._next_number = self._next_number, self._next_number + len(operations) + 1
-            self._open[first] = None
-        left = calls = [
-            _Call(operation, first + index) for index, operation in enumerate(operations)
-        ]
+        first, _ = self._take_numbers(len(operations))
         try:
-            while left := [call for call in left if call.outcome is _WAITING]:
-                has_progress, hint = await self._attempt(lines, left, began_at)
-                if has_progress:
-                    continue
-                try:
-                    if await self.pause(lines, hint, began_at):
-                        continue
-                    failure = None
-                except CacheError as error:
-                    failure = error
-                for call in left:
-                    if call.outcome is _WAITING:
-                        call.fail(failure or self.gave_up(call.error))
+            calls = [_Call(one, first + index) for index, one in enumerate(operations)]
+            await self._finish(lines, calls, began_at, is_due=True)
         finally:
-            with self._numbering:
-                self._open.pop(first, None)
-            if self.near.latest:
-                self.near.note_writes(operations)
+            self._end_numbers(first, operations)
         return [call.outcome for call in calls]
+
+    def _take_numbers(self, count: int) -> tuple[int, int]:
+        """Return the first of some new numbers, and the lowest one that is in use."""
+        with self._numbering:
+            first = self._next_number
+            self._next_number, self._open[first] = first + count + 1, None
+            return first, next(iter(self._open))
+
+    def _end_numbers(self, first: int, operations: Sequence[Operation[Any]]) -> None:
+        with self._numbering:
+            self._open.pop(first, None)
+        if self.near.latest:
+            self.near.note_writes(operations)
+
+    async def _finish(
+        self, lines: Lines, calls: list[_Call], began_at: float, *, is_due: bool
+    ) -> None:
+        """Repeat calls until each has an outcome. The first attempt needs no pause if it `is_due`."""
+        hint = None
+        while calls := [call for call in calls if call.outcome is _WAITING]:
+            try:
+                if not is_due and not await self.pause(lines, hint, began_at):
+                    for call in calls:
+                        call.fail(self.gave_up(call.error))
+                    return
+            except CacheError as error:
+                for call in calls:
+                    call.fail(error)
+                return
+            is_due, hint = await self._attempt(lines, calls, began_at)
 
     async def _attempt(
         self, lines: Lines, calls: list[_Call], began_at: float
     ) -> tuple[bool, Address | None]:
-        """Send calls once. Return whether none of them needs a pause, and who may have newer routes."""
+        """Send a batch to each owner. Return whether the rest is due, and who may have newer routes."""
         batches, now = self._batches(calls), self.monotonic()
         with self._numbering:
-            over = next(iter(self._open))
+            over = next(iter(self._open), 0)
         requests = [
             (address, Run(self._caller, over, [_attempt_of(call, now) for call in batch]))
-            for address, batch in batches
+            for address, batch in batches.items()
         ]
-        seconds = began_at + self.timeout - now
-        if len(requests) == 1:
-            replies: Sequence[object] = [await lines.call(*requests[0], seconds)]
-        else:
-            replies = await lines.exchange(requests, seconds)
-        settled, hint = 0, None
-        for (address, batch), reply in zip(batches, replies, strict=True):
-            outcomes = reply.outcomes if type(reply) is Ran else [_as_error(reply)] * len(batch)
-            for call, outcome in zip(batch, outcomes, strict=True):
-                if type(outcome) is bytes:
-                    call.outcome = decode_result(call.operation, outcome)
-                elif type(outcome) is int:
-                    hint = address if outcome == MOVED else hint
-                    settled += outcome == AGAIN
-                else:
-                    _take_error(
-                        call,
-                        outcome if isinstance(outcome, CacheError) else error_of(outcome),
-                        now,
-                        is_final=type(reply) is Ran,
-                    )  # type: ignore[arg-type]
-        return settled == sum(call.outcome is _WAITING for call in calls), hint
+        replies = await lines.exchange(requests, began_at + self.timeout - now)
+        hint, has_progress = None, False
+        for (address, batch), reply in zip(batches.items(), replies, strict=True):
+            for call, outcome in zip(batch, outcomes_of(reply, len(batch)), strict=True):
+                call.take(outcome, now)
+                if call.outcome is not _WAITING or (outcome == AGAIN and self._has_time(began_at)):
+                    has_progress = True
+                elif outcome == MOVED:
+                    hint = address
+        return has_progress and hint is None, hint
 
-    def _batches(self, calls: list[_Call]) -> list[tuple[Address, list[_Call]]]:
-        batches: list[tuple[Address, list[_Call]]] = []
-        filling: dict[Address, tuple[list[_Call], int]] = {}
+    def _batches(self, calls: list[_Call]) -> dict[Address, list[_Call]]:
+        batches: dict[Address, list[_Call]] = {}
+        sizes: dict[Address, int] = {}
         for call in calls:
             operation = call.operation
             if operation.is_wide and self._split(operation.at) != [operation.at]:
                 call.outcome = NotOwnerError("the partitions of this part have moved")
             elif (address := self.owner_of(operation.at)) is not None:
-                batch, size = filling.get(address) or ([], 0)
-                if not batch or len(batch) == BUNDLE_ITEMS or size + len(call.body) > BUNDLE_BYTES:
-                    batch, size = [], 0
-                    batches.append((address, batch))
-                batch.append(call)
-                filling[address] = batch, size + len(call.body)
+                size = sizes[address] = sizes.get(address, 0) + ITEM_BYTES + len(call.body)
+                if size <= self._room or address not in batches:
+                    batches.setdefault(address, []).append(call)
         return batches
 
     # -- parts ---------------------------------------------------------------------------------
@@ -355,10 +436,7 @@ class ClusterBackend(ABC):
             narrow = [replace(one, at=at) for one in left for at in self._split(one.at)]
             left = []
             for operation, outcome in zip(narrow, await self.run_all(narrow), strict=True):
-                if (
-                    isinstance(outcome, NotOwnerError)
-                    and self.monotonic() - began_at < self.timeout
-                ):
+                if isinstance(outcome, NotOwnerError) and self._has_time(began_at):
                     left.append(operation)
                 elif isinstance(outcome, CacheError):
                     raise outcome
@@ -367,12 +445,7 @@ class ClusterBackend(ABC):
         return done
 
     def _split(self, part: At) -> list[At]:
-        routes, parts = self.routes, self._parts
-        if routes is None:
-            return [part]
-        if parts is None or parts.routes is not routes:
-            parts = self._parts = Parts(routes)
-        return parts.split(part)
+        return [part] if (router := self._router) is None else router.split(part)
 
     # -- waits ---------------------------------------------------------------------------------
 
@@ -412,24 +485,6 @@ def _attempt_of(call: _Call, now: float) -> Attempt:
     return call.number, call.doubt_since and max(now - call.doubt_since, 1e-9), call.body
 
 
-def _as_error(reply: object) -> CacheError:
-    return (
-        reply
-        if isinstance(reply, CacheError)
-        else RemoteProtocolError(f"{type(reply).__name__} is no response to this call")
-    )
-
-
 def _is_passing(error: CacheError) -> bool:
     """Return whether a request that has failed on its way may succeed later."""
     return isinstance(error, (UnavailableError, OverloadedError, IndeterminateError, ClosedError))
-
-
-def _take_error(call: _Call, error: CacheError, sent_at: float, *, is_final: bool) -> None:
-    """Fail a call, or keep it for another attempt. The owner's own errors are final, except for doubts."""
-    if isinstance(error, IndeterminateError) and not isinstance(error, ResultLostError):
-        call.error, call.doubt_since = error, call.doubt_since or sent_at or 1e-9
-    elif is_final or not _is_passing(error):
-        call.fail(error)
-    elif not call.doubt_since:
-        call.error = error

@@ -3,28 +3,52 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final, Protocol
 
-from cache.cluster.calls.messages import FetchRoutes, Ran, Read, Run, Values
+from cache.cluster.calls.messages import Attempt, FetchRoutes, Raised, Ran, Read, Run, Values
+from cache.cluster.calls.router import ITEM_BYTES, Target
 from cache.cluster.ids import Address
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply, Request
-from cache.errors import CacheError, ClosedError, OperationTimeoutError, RemoteProtocolError
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    IndeterminateError,
+    OperationTimeoutError,
+    RemoteProtocolError,
+)
+from cache.logs import GuardedLogger
 
-BUNDLE_ITEMS: Final = 1024
-BUNDLE_BYTES: Final = 1 << 20
-"""The bounds of a shared message. A larger request has a message of its own."""
+logger = GuardedLogger(__name__)
 
-SILENCE: Final = 0.5
+SILENCE: Final = 0.25
 """Seconds without a response after which a client asks others whether the member still belongs."""
+
+_HERE: Final = Peer(None, None)
 
 Requests = Sequence[tuple[Address, Request]]
 
+Outcome = bytes | int | Raised | CacheError | None
+"""An item of `Values` or `Ran`, or the error of the whole request."""
+
 
 class Lines(Protocol):
-    """A caller's connections. Both methods return the error of a request in place of its response."""
+    """A caller's connections. All methods return the error of a request in place of its response."""
+
+    def read(self, target: Target, timeout: float) -> Awaitable[Outcome]:
+        """Send a `Read` of one key."""
+        ...
+
+    def run(
+        self, address: Address, caller: int, over: int, attempt: Attempt, timeout: float
+    ) -> Awaitable[Outcome]:
+        """Send a `Run` of one operation."""
+        ...
 
     def call(
         self, address: Address, request: Request, timeout: float
@@ -39,16 +63,81 @@ class Lines(Protocol):
         ...
 
 
+class PlainLines(ABC):
+    """The base of `Lines` whose requests each travel by themselves."""
+
+    @abstractmethod
+    async def call(self, address: Address, request: Request, timeout: float) -> Reply | CacheError:
+        """See `Lines.call`."""
+
+    async def read(self, target: Target, timeout: float) -> Outcome:
+        """See `Lines.read`."""
+        (address, name, count), partition, key, _ = target
+        reply = await self.call(address, Read(name, count, [partition], [key]), timeout)
+        return reply.outcomes[0] if type(reply) is Values else _as_error(reply)
+
+    async def run(
+        self, address: Address, caller: int, over: int, attempt: Attempt, timeout: float
+    ) -> Outcome:
+        """See `Lines.run`."""
+        reply = await self.call(address, Run(caller, over, [attempt]), timeout)
+        return reply.outcomes[0] if type(reply) is Ran else _as_error(reply)
+
+
+def outcomes_of(reply: Reply | CacheError | None, count: int) -> Sequence[Outcome]:
+    """Return the outcomes in the response to a `Read` or a `Run` of `count` items."""
+    return reply.outcomes if isinstance(reply, (Values, Ran)) else [_as_error(reply)] * count
+
+
+def _as_error(reply: object) -> CacheError:
+    if isinstance(reply, CacheError):
+        return reply
+    return RemoteProtocolError(f"{type(reply).__name__} is no response to this call")
+
+
+def message_bytes(frame_bytes_max: int) -> int:
+    """Return the size up to which keys or operations share a message."""
+    return min(1 << 20, frame_bytes_max // 2)
+
+
+def checked(request: Request, reply: Reply | CacheError) -> Reply | CacheError:
+    """Return a response, or an error if it lacks an outcome for each key or operation."""
+    if type(request) is Read:
+        is_right = type(reply) is Values and len(reply.outcomes) == len(request.keys)
+    elif type(request) is Run:
+        is_right = type(reply) is Ran and len(reply.outcomes) == len(request.attempts)
+    else:
+        return reply
+    if is_right or isinstance(reply, CacheError):
+        return reply
+    return RemoteProtocolError(f"{type(reply).__name__} does not fit its {type(request).__name__}")
+
+
 class _Bundle:
-    """The requests of one kind that go to one member in one turn of the loop."""
+    """A request that grows during one turn of the loop, and those who wait for its response."""
 
-    __slots__ = ("items", "requests", "size", "timeout", "waiters")
+    __slots__ = ("counts", "request", "room", "timeout", "waiters")
 
-    def __init__(self) -> None:
-        self.requests: list[Any] = []  # Any: all of one type
-        self.waiters: list[asyncio.Future[Reply | CacheError]] = []
-        self.items = self.size = 0
-        self.timeout = 0.0
+    def __init__(self, request: Any, room: int, timeout: float) -> None:  # Any: of any type
+        self.request = request
+        self.room = room
+        self.timeout = timeout
+        self.waiters: list[asyncio.Future[Any]] = []  # Any: an outcome or a response
+        self.counts: dict[object, int] = {}
+        """For each waiter that gets a whole response: its number of outcomes."""
+
+    def settle(self, reply: Any) -> None:  # Any: a response or an error
+        """Give each waiter its part of the response."""
+        reply, counts = checked(self.request, reply), self.counts
+        is_split = type(self.request) in (Read, Run) and not isinstance(reply, CacheError)
+        outcomes = iter(reply.outcomes if is_split else [reply] * len(self.waiters))
+        for waiter in self.waiters:
+            if counts and is_split and waiter in counts:
+                own = type(reply)(list(islice(outcomes, counts[waiter])))
+            else:
+                own = next(outcomes)
+            if not waiter.done():
+                waiter.set_result(own)
 
 
 class LoopLines:
@@ -68,42 +157,67 @@ class LoopLines:
     ) -> None:
         # Any: a request, and a response or its future.
         self._rpc = rpc
-        self._address, self._handlers = local or (None, {})
+        self._address = None if local is None else local[0]
+        self._handlers = {} if local is None else local[1]
         self._on_silence = on_silence
         self._loop = asyncio.get_running_loop()
-        self._bundles: dict[tuple[Address, object], _Bundle] = {}
+        self._room = message_bytes(rpc.frame_bytes_max)
+        self._bundles: dict[tuple[Any, ...], _Bundle] = {}  # Any: an address, and what is shared
+        self._own: deque[_Bundle] = deque()
+        """The bundles for this member. It serves one in each turn, so that a burst costs it no lease."""
         self._waiting: dict[Address, int] = {}
         self._heard: set[Address] = set()
         self._timer: asyncio.TimerHandle | None = None
+
+    def read(self, target: Target, timeout: float) -> asyncio.Future[Outcome]:
+        """See `Lines.read`."""
+        lane, partition, key, size = target
+        bundle = self._bundles.get(lane)
+        if bundle is None or bundle.room < size:
+            bundle = self._begin(lane, Read(lane[1], lane[2], [], []), timeout)
+        bundle.room -= size
+        bundle.request.partitions.append(partition)
+        bundle.request.keys.append(key)
+        bundle.waiters.append(waiter := self._loop.create_future())
+        return waiter
+
+    def run(
+        self, address: Address, caller: int, over: int, attempt: Attempt, timeout: float
+    ) -> asyncio.Future[Outcome]:
+        """See `Lines.run`."""
+        bundle, size = self._bundles.get((address,)), ITEM_BYTES + len(attempt[2])
+        if bundle is None or bundle.room < size:
+            bundle = self._begin((address,), Run(caller, over, []), timeout)
+        bundle.room -= size
+        bundle.request.attempts.append(attempt)
+        bundle.waiters.append(waiter := self._loop.create_future())
+        return waiter
 
     def call(
         self, address: Address, request: Request, timeout: float
     ) -> asyncio.Future[Reply | CacheError]:
         """Send one request, together with the others of this turn of the loop."""
-        if type(request) is Read:
-            kind, items, size = request.map, len(request.keys), 0
-        elif type(request) is Run:
-            kind, items = None, len(request.attempts)
-            size = sum(len(attempt[2]) for attempt in request.attempts)
-        else:
-            kind, items, size = request if type(request) is FetchRoutes else object(), 0, 0
-        if not self._bundles:
-            self._loop.call_soon(self._flush)
-        bundle = self._bundles.get((address, kind))
-        if bundle is not None and (
-            bundle.items + items > BUNDLE_ITEMS or bundle.size + size > BUNDLE_BYTES
-        ):
-            self._send(address, bundle)
-            bundle = None
-        if bundle is None:
-            bundle = self._bundles[address, kind] = _Bundle()
-            bundle.timeout = timeout
         waiter: asyncio.Future[Reply | CacheError] = self._loop.create_future()
-        bundle.requests.append(request)
+        if type(request) is Read:
+            size = sum(
+                ITEM_BYTES + len(key if type(key) is str else key[0]) for key in request.keys
+            )
+            empty: Request = Read(request.map, request.partition_count, [], [])
+            bundle = self._join((address, request.map, request.partition_count), empty, size)
+            bundle.request.partitions.extend(request.partitions)
+            bundle.request.keys.extend(request.keys)
+            bundle.counts[waiter] = len(request.keys)
+        elif type(request) is Run:
+            size = sum(ITEM_BYTES + len(attempt[2]) for attempt in request.attempts)
+            bundle = self._join((address,), Run(request.caller, request.over, []), size)
+            bundle.request.attempts.extend(request.attempts)
+            bundle.counts[waiter] = len(request.attempts)
+        else:
+            bundle = self._join(
+                (address, request if type(request) is FetchRoutes else waiter), request, 0
+            )
+        bundle.timeout = min(bundle.timeout, timeout) if bundle.waiters else timeout
         bundle.waiters.append(waiter)
-        bundle.items, bundle.size = bundle.items + items, bundle.size + size
-        if timeout < bundle.timeout:
-            bundle.timeout = timeout
         return waiter
 
     async def exchange(
@@ -116,22 +230,38 @@ class LoopLines:
         await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
         return [call.result() if call.done() else None for call in calls]
 
+    def _join(self, lane: tuple[Any, ...], request: Request, size: int) -> _Bundle:
+        bundle = self._bundles.get(lane)
+        if bundle is None or bundle.room < size:
+            bundle = self._begin(lane, request, 0.0)
+        bundle.room -= size
+        return bundle
+
+    def _begin(self, lane: tuple[Any, ...], request: Request, timeout: float) -> _Bundle:
+        if not (self._bundles or self._own):
+            self._loop.call_soon(self._flush)
+        if (full := self._bundles.get(lane)) is not None:
+            self._send(lane[0], full)
+        bundle = self._bundles[lane] = _Bundle(request, self._room, timeout)
+        return bundle
+
     def _flush(self) -> None:
         bundles, self._bundles = self._bundles, {}
-        for (address, _), bundle in sorted(
-            bundles.items(), key=lambda one: one[0][0] == self._address
-        ):
-            self._send(address, bundle)
+        for lane, bundle in bundles.items():
+            self._send(lane[0], bundle)
+        if self._own:
+            self._serve(self._own.popleft())
+        if self._own:
+            self._loop.call_soon(self._flush)
 
     def _send(self, address: Address, bundle: _Bundle) -> None:
-        request = _joined(bundle.requests)
-        if address == self._address and (handler := self._handlers.get(type(request))) is not None:
-            self._serve(handler, request, bundle)
+        if address == self._address and type(bundle.request) in self._handlers:
+            self._own.append(bundle)
             return
         try:
-            call = self._rpc.call(address, request, timeout=bundle.timeout, anybody=True)
+            call = self._rpc.call(address, bundle.request, timeout=bundle.timeout, anybody=True)
         except CacheError as error:
-            _settle(bundle, error)
+            bundle.settle(error)
             return
         self._rpc.flush(address)
         call.add_done_callback(partial(self._on_done, address, bundle))
@@ -139,20 +269,21 @@ class LoopLines:
             self._waiting[address] = self._waiting.get(address, 0) + 1
             self._timer = self._timer or self._loop.call_later(SILENCE, self._check_silence, set())
 
-    def _serve(
-        self, handler: Callable[[Any, Peer], Any], request: Request, bundle: _Bundle
-    ) -> None:
+    def _serve(self, bundle: _Bundle) -> None:
+        kind = type(bundle.request)
         try:
-            reply = handler(request, Peer(None, None))
+            reply = self._handlers[kind](bundle.request, _HERE)
         except CacheError as error:
             reply = error
-        if isinstance(reply, Awaitable):
-            call = asyncio.ensure_future(reply)
-            timer = self._loop.call_later(bundle.timeout, _settle, bundle, _timed_out())
-            call.add_done_callback(lambda _: timer.cancel())
-            call.add_done_callback(partial(self._on_done, None, bundle))
+        except Exception as error:
+            logger.exception("rpc.handler_failed request=%s", kind.__name__)
+            reply = IndeterminateError(f"internal error: {type(error).__name__}")
+        if isinstance(reply, asyncio.Future):
+            timer = self._loop.call_later(bundle.timeout, lambda: bundle.settle(_timed_out()))
+            reply.add_done_callback(lambda _: timer.cancel())
+            reply.add_done_callback(partial(self._on_done, None, bundle))
         else:
-            _settle(bundle, reply)
+            bundle.settle(reply)
 
     def _on_done(
         self, address: Address | None, bundle: _Bundle, call: asyncio.Future[Reply]
@@ -162,7 +293,7 @@ class LoopLines:
             if left := self._waiting.pop(address) - 1:
                 self._waiting[address] = left
         error = ClosedError("the node was closed") if call.cancelled() else call.exception()
-        _settle(bundle, error if isinstance(error, CacheError) else call.result())
+        bundle.settle(error or call.result())
 
     def _check_silence(self, waited: set[Address]) -> None:
         assert self._on_silence is not None
@@ -171,38 +302,9 @@ class LoopLines:
         self._heard.clear()
         waiting = set(self._waiting)
         self._timer = (
-            self._loop.call_later(SILENCE / 2, self._check_silence, waiting) if waiting else None
+            self._loop.call_later(SILENCE, self._check_silence, waiting) if waiting else None
         )
 
 
 def _timed_out() -> CacheError:
     return OperationTimeoutError("the backups have not confirmed the write in time")
-
-
-def _joined(requests: list[Any]) -> Any:  # Any: requests of one type
-    first = requests[0]
-    if len(requests) == 1 or type(first) is FetchRoutes:
-        return first
-    if type(first) is Run:
-        return Run(
-            first.caller, first.over, [attempt for one in requests for attempt in one.attempts]
-        )
-    partitions, keys = [], []
-    for one in requests:
-        partitions += one.partitions
-        keys += one.keys
-    return Read(first.map, first.partition_count, partitions, keys)
-
-
-def _settle(bundle: _Bundle, reply: Reply | CacheError) -> None:
-    """Give each request of a bundle its part of the response."""
-    if type(reply) in (Values, Ran) and len(reply.outcomes) != bundle.items:  # type: ignore[union-attr]
-        reply = RemoteProtocolError("a response has another length than its request")
-    is_split, start = len(bundle.waiters) > 1 and type(reply) in (Values, Ran), 0
-    for request, waiter in zip(bundle.requests, bundle.waiters, strict=True):
-        own = reply
-        if is_split:
-            end = start + len(request.keys if type(request) is Read else request.attempts)
-            own, start = type(reply)(reply.outcomes[start:end]), end  # type: ignore[union-attr,call-arg,arg-type]
-        if not waiter.done():
-            waiter.set_result(own)

@@ -1,4 +1,4 @@
-"""`MemberBackend`: the `ClusterBackend` of the process that runs a member. It belongs to that member's loop."""
+"""`MemberBackend`: the `ClusterBackend` of a member's process. It belongs to that member's loop."""
 
 from __future__ import annotations
 
@@ -50,7 +50,6 @@ class MemberBackend(ClusterBackend):
     ) -> None:
         super().__init__(config, clock.monotonic, rng)
         assert rpc.address is not None, "the member listens"
-        self.name = placement.member
         self._store = shelf.store
         self._placement = placement
         self._rpc = rpc
@@ -65,15 +64,21 @@ class MemberBackend(ClusterBackend):
     def __repr__(self) -> str:
         return f"member {self.name}"
 
+    @property
+    def name(self) -> str:
+        """The id of the member."""
+        return self._placement.member
+
     def _on_table(self, old: Table, new: Table) -> None:
         addresses = new.addresses
-        self.routes = Routes(
+        routes = Routes(
             new.id,
             dict(addresses),
             [addresses.get(row.replicas[0]) if row.replicas else None for row in new.rows],
             max(row.epoch for row in new.rows),
             stores=new.stores,
         )
+        self._use(routes)
         for address in old.addresses.values():
             if address not in addresses.values():
                 self._rpc.disconnect(address)  # Calls that wait for it go to the next owner.

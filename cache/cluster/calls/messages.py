@@ -21,6 +21,9 @@ SLOW: Final = 2
 
 Code = Annotated[int, Meta(ge=MOVED, le=SLOW)]
 
+WireKey = str | tuple[bytes]
+"""A key is text, or else its encoding in a tuple."""
+
 
 class Read(WireMessage, frozen=True, tag=50):
     """Reads keys that need no wait. The response is `Values`."""
@@ -28,8 +31,7 @@ class Read(WireMessage, frozen=True, tag=50):
     map: str
     partition_count: int
     partitions: list[Partition]
-    keys: list[str | tuple[bytes]]
-    """A key is text, or else its encoding in a tuple."""
+    keys: list[WireKey]
 
 
 class Values(WireMessage, frozen=True, tag=51):

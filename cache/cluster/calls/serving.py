@@ -6,14 +6,16 @@ A response leaves only when all replicas in sync have the records that its opera
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, Final
 
 from cache.clock import Clock
+from cache.cluster.calls.lines import message_bytes
 from cache.cluster.calls.messages import (
     AGAIN,
     MOVED,
     SLOW,
+    Attempt,
     Marks,
     Raised,
     Ran,
@@ -22,7 +24,7 @@ from cache.cluster.calls.messages import (
     Values,
     Watch,
 )
-from cache.cluster.calls.operations import decode_operation, raised
+from cache.cluster.calls.operations import TEXT_MAX, decode_operation, raised
 from cache.cluster.calls.presence import Presence
 from cache.cluster.config import ClusterConfig
 from cache.cluster.placement.service import Placement
@@ -47,9 +49,6 @@ from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
 from cache.store.store import without_store
 from cache.upgrades.operations import Import
-
-RESPONSE_BYTES: Final = 4 << 20
-"""Once a response has this many bytes, the caller gets the other results by asking again."""
 
 Outcome = bytes | int | Raised
 
@@ -107,14 +106,18 @@ class Server:
         self._placement = placement
         self._clock = clock
         self._presence = Presence()
-        self._watches: dict[tuple[int, int], set[asyncio.Future[None]]] = {}
+        self._room = message_bytes(config.limits.frame_bytes_max)
+        """Once a response has this many bytes, the caller gets the other results by asking again."""
+        self._watches: dict[tuple[int, int], dict[asyncio.Future[Reply], Watch]] = {}
         self._signal_count = 0
-        self._has_quorums = (config.member_quorum or 1) > 1 or config.read_quorum > 1
+        self._has_quorums = (
+            max(config.member_quorum or 1, config.read_quorum, config.write_quorum or 1) > 1
+        )
         self._shelf.is_present = self._presence.is_present
         self._owner.why_unreadable = lambda row: self._lack(row, config.read_quorum, "read_quorum")
         replication.listeners.append(lambda now: self._presence.tick(now, rpc.connected()))
         placement.subscribe(self._on_table)
-        self.handlers: dict[type, Callable[[Any, Peer], Reply | Awaitable[Reply]]] = {
+        self.handlers: dict[type, Callable[[Any, Peer], Reply | asyncio.Future[Reply]]] = {
             Read: self._on_read,
             Run: self._on_run,
             Watch: self._on_watch,
@@ -134,32 +137,33 @@ class Server:
         partitions, readable = message.partitions, self._shelf.cells.readable
         if message.partition_count != self._shelf.count or len(partitions) != len(message.keys):
             return Values([MOVED] * len(message.keys))
-        keys = [key if type(key) is str else decode_key(key[0]) for key in message.keys]  # type: ignore[arg-type]
-        values: list[Any] = self._store.peek_many(message.map, keys)  # Any: values and codes
+        keys: list[Any] = message.keys  # Any: a `Key` from here on
+        if tuple in map(type, keys):
+            keys = [key if type(key) is str else decode_key(key[0]) for key in keys]
+        room = self._room
+        values: list[Any] = self._store.peek_many(message.map, keys, room)  # Any: values and codes
         now = self._owner.called_at = self._store.now()
-        size = 0
         for index, value in enumerate(values):
             if readable[partitions[index]] <= now or value is UNKNOWN:
                 values[index] = SLOW if partitions[index] in self._owner.leads else MOVED
-            elif size > RESPONSE_BYTES - len(value or b"") and size:
-                values[index] = AGAIN
-            elif value is not None:
-                size += len(value)
+            elif value is not None and (room := room - len(value)) < 0 and index:
+                del values[index:]
+        if len(values) < len(keys):
+            values += [AGAIN] * (len(keys) - len(values))
         return Values(values)
 
     # -- operations ----------------------------------------------------------------------------
 
     def _on_run(self, message: Run, peer: Peer) -> Reply | asyncio.Future[Reply]:
         self._presence.note(message.caller, peer.nonce)
-        response, size = _Response(), 0
-        for number, age, body in message.attempts:
-            outcome = (
-                AGAIN if size > RESPONSE_BYTES else self._run(message, number, age, body, response)
-            )
-            if type(outcome) is bytes:
-                outcome = AGAIN if size and size + len(outcome) > 2 * RESPONSE_BYTES else outcome
-                size += RESPONSE_BYTES + 1 if outcome == AGAIN else len(outcome)  # type: ignore[arg-type]
-            response.outcomes.append(outcome)
+        response, room = _Response(), self._room
+        outcomes, now = response.outcomes, self._store.now()
+        self._owner.called_at = now
+        for attempt in message.attempts:
+            outcome = AGAIN if room < 0 else self._run(message, attempt, now, response)
+            if type(outcome) is not int:
+                room -= len(outcome) if type(outcome) is bytes else 4 * TEXT_MAX
+            outcomes.append(AGAIN if room < 0 and outcomes and type(outcome) is bytes else outcome)
         self._owner.flush()
         if self._watches and self._store.files.signal_count != self._signal_count:
             self._wake()
@@ -168,10 +172,8 @@ class Server:
         response.future = asyncio.get_running_loop().create_future()
         return response.future
 
-    def _run(
-        self, message: Run, number: int, age: float, body: bytes, response: _Response
-    ) -> Outcome:
-        now = self._owner.called_at = self._store.now()
+    def _run(self, message: Run, attempt: Attempt, now: float, response: _Response) -> Outcome:
+        number, age, body = attempt
         try:
             operation = decode_operation(body)
             leads = self._admit(operation, now)
@@ -215,7 +217,7 @@ class Server:
         for partition in scope:
             if (lead := self._owner.leads.get(partition)) is None:
                 return None
-            if self._has_quorums or config.write_quorum:
+            if self._has_quorums:
                 lack = self._lack(lead.row, config.read_quorum, "read_quorum")
                 if operation.writes and not lack:
                     lack = self._lack(lead.row, config.write_quorum or 1, "write_quorum")
@@ -225,9 +227,10 @@ class Server:
                 return None
             leads.append(lead)
         if operation.is_exclusive and (rivals := self._placement.table.rivals):
+            names = ", ".join(one.address for one in rivals)
             raise NoQuorumError(
-                f"locks are granted on the other side of a split, by {', '.join(one.address for one in rivals)};"
-                " restore the network, or remove those members from `peers` if they are gone for good"
+                f"locks are granted on the other side of a split, by {names}; restore the network, or remove"
+                " those members from `peers` if they are gone for good"
             )
         return leads
 
@@ -239,7 +242,8 @@ class Server:
                 f"the cluster has {count} of the {wanted} members of its member_quorum; start more"
             )
         if len(row.replicas) < quorum:
-            return f"a partition has {len(row.replicas)} of the {quorum} replicas of its {option}; start more members"
+            held = len(row.replicas)
+            return f"a partition has {held} of the {quorum} replicas of its {option}; start more members"
         return None
 
     def _is_congested(self, lead: Lead) -> bool:
@@ -279,18 +283,27 @@ class Server:
 
     # -- waits ---------------------------------------------------------------------------------
 
-    async def _on_watch(self, message: Watch, peer: Peer) -> Reply:
-        if all(self._mark(spot) == mark for spot, mark in message.marks):
-            woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            for watched in message.marks:
-                self._watches.setdefault(watched, set()).add(woken)
-            try:
-                await asyncio.wait([woken], timeout=message.seconds)
-            finally:
-                for watched in set(message.marks):
-                    self._watches[watched].discard(woken)
-                    if not self._watches[watched]:
-                        del self._watches[watched]
+    def _on_watch(self, message: Watch, peer: Peer) -> Reply | asyncio.Future[Reply]:
+        if any(self._mark(spot) != mark for spot, mark in message.marks):
+            return self._marks_now(message)
+        loop = asyncio.get_running_loop()
+        woken: asyncio.Future[Reply] = loop.create_future()
+        for watched in message.marks:
+            self._watches.setdefault(watched, {})[woken] = message
+        timer = loop.call_later(message.seconds, self._end_watch, woken, message)
+        woken.add_done_callback(lambda _: timer.cancel())
+        return woken
+
+    def _end_watch(self, woken: asyncio.Future[Reply], message: Watch) -> None:
+        if woken.done():
+            return
+        for watched in set(message.marks):
+            del self._watches[watched][woken]
+            if not self._watches[watched]:
+                del self._watches[watched]
+        woken.set_result(self._marks_now(message))
+
+    def _marks_now(self, message: Watch) -> Marks:
         return Marks([self._mark(spot) for spot, _ in message.marks])
 
     def _mark(self, spot: int) -> int:
@@ -298,8 +311,11 @@ class Server:
 
     def _wake(self, *, wakes_all: bool = False) -> None:
         self._signal_count = self._store.files.signal_count
-        for (spot, mark), waiters in self._watches.items():
-            if wakes_all or self._mark(spot) != mark:
-                for woken in waiters:
-                    if not woken.done():
-                        woken.set_result(None)
+        due = [
+            watch
+            for (spot, mark), watches in self._watches.items()
+            if wakes_all or self._mark(spot) != mark
+            for watch in watches.items()
+        ]
+        for woken, message in due:
+            self._end_watch(woken, message)

@@ -1,12 +1,13 @@
 """`ClientBackend`: the `ClusterBackend` of a process that is no member.
 
-It connects at its first call, and works from any thread, any event loop and forked children. A blocking caller
-uses a blocking socket, so the process needs no loop and no thread.
+It connects at its first call, and works from any thread, any event loop and forked children. A blocking
+caller uses a blocking socket, so the process needs no loop and no thread.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -39,7 +40,8 @@ from cache.errors import (
     UnavailableError,
     WrongLoopError,
 )
-from cache.features.drivers import drive, is_blocking
+from cache.features.drivers import drive, driving_loop, is_blocking
+from cache.forks import watch
 from cache.keys import Key
 from cache.metrics import Metrics
 from cache.store.folder import Place
@@ -91,6 +93,7 @@ class ClientBackend(ClusterBackend):
         self._policies = Policies()
         self._found: tuple[float, list[Address]] = -DISCOVERY_INTERVAL, []
         self._failure: CacheError | None = None
+        watch(self, ClientBackend._leave_parent)
 
     def __repr__(self) -> str:
         return f"the cluster at {', '.join(self.config.peers) or self.config.discovery!r}"
@@ -106,16 +109,28 @@ class ClientBackend(ClusterBackend):
         self._pid = os.getpid()
         self._is_running = self._on_first_run is None
         self._endpoints: dict[asyncio.AbstractEventLoop, Endpoint] = {}
-        self._sockets = SocketLines(self.config, self._is_gone, self._on_unreachable)
+        self._sockets = SocketLines(
+            self.config,
+            self._caller,
+            is_gone=self._is_gone,
+            on_refused=self._on_unreachable,
+            relays=self._relays,
+        )
+        self._checks: set[tuple[Endpoint, Address]] = set()
+
+    def _leave_parent(self) -> None:
+        """Become another caller. A fork from C code runs no hook, so the first call does this, too."""
+        self._inherited.append(self._endpoints)  # Their loops would report lost tasks.
+        self._sockets.close()
+        self.tasks.leave_to_parent()
+        self._begin_anew()
 
     # -- connections ---------------------------------------------------------------------------
 
     async def lines(self) -> Lines:
         """Return the connections for this caller's driver."""
         if self._pid != os.getpid():
-            self._inherited.append(self._endpoints)  # Their loops would report lost tasks.
-            self.tasks.leave_to_parent()
-            self._begin_anew()
+            self._leave_parent()
         if self.is_closed:
             raise ClosedError(
                 "this cache was closed; enter it again with `async with`, or open a new one"
@@ -123,7 +138,7 @@ class ClientBackend(ClusterBackend):
         if not self._is_running and self._on_first_run is not None:
             await self._on_first_run()
             self._is_running = True
-        if (loop := running_loop()) is None or await is_blocking():
+        if (loop := driving_loop()) is None:
             return self._blocking_lines()
         return (self._endpoints.get(loop) or self.endpoint()).lines
 
@@ -138,6 +153,8 @@ class ClientBackend(ClusterBackend):
         """Return the connections of the running loop."""
         loop, endpoints = asyncio.get_running_loop(), self._endpoints
         if loop not in endpoints:
+            for closed in [one for one in list(endpoints) if one.is_closed()]:
+                endpoints.pop(closed, None)
             endpoint = endpoints[loop] = Endpoint(
                 self.config,
                 self._environment,
@@ -153,11 +170,9 @@ class ClientBackend(ClusterBackend):
 
     async def request(self, address: Address, message: Request, *, timeout: float) -> Reply:
         """Send any request once, under either driver. This does not wait for `on_first_run`."""
-        lines = (
-            self._blocking_lines()
-            if running_loop() is None or await is_blocking()
-            else self.endpoint().lines
-        )
+        if self._pid != os.getpid():
+            self._leave_parent()
+        lines = self._blocking_lines() if driving_loop() is None else self.endpoint().lines
         if isinstance(
             reply := await lines.call(self.aliases.get(address, address), message, timeout),
             CacheError,
@@ -167,19 +182,28 @@ class ClientBackend(ClusterBackend):
 
     def _check_on(self, endpoint: Endpoint, address: Address) -> None:
         async def check() -> None:
-            if await self._has_lost(endpoint.lines, address):
-                endpoint.rpc.disconnect(address)
+            try:
+                if await self._has_lost(endpoint.lines, address, math.inf):
+                    endpoint.rpc.disconnect(address)
+            finally:
+                self._checks.discard((endpoint, address))
 
-        self.tasks.spawn(check(), "cache.routes")
+        if (endpoint, address) not in self._checks:
+            self._checks.add((endpoint, address))
+            self.tasks.spawn(check(), "cache.routes")
 
-    def _is_gone(self, address: Address) -> bool:
-        return drive(self._has_lost(self._sockets, address))
+    def _is_gone(self, address: Address, deadline: float) -> bool:
+        return drive(self._has_lost(self._sockets, address, deadline))
 
-    async def _has_lost(self, lines: Lines, address: Address) -> bool:
+    def _relays(self, to: Address) -> list[Address]:
+        members = self._members()
+        return [one for one in members if one != to] if to in members else []
+
+    async def _has_lost(self, lines: Lines, address: Address, deadline: float) -> bool:
         """Return whether the cluster has gone on without a member, as another one says."""
         if self.routes is not None and address in self.routes.owners:
             others = [one for one in self._members() if one != address]
-            deadline = self.monotonic() + ASK_TIMEOUT
+            deadline = min(deadline, self.monotonic() + ASK_TIMEOUT)
             try:
                 if address in self.aliases.values() or not await self._ask_own_member(
                     lines, deadline
@@ -232,7 +256,7 @@ class ClientBackend(ClusterBackend):
         try:
             return await self._ask(lines, list(self.aliases), deadline)
         except NoQuorumError:
-            self.routes = None
+            self._use(None)
             raise
 
     async def _ask(self, lines: Lines, addresses: list[Address], deadline: float) -> bool:
@@ -273,7 +297,7 @@ class ClientBackend(ClusterBackend):
             routes = replace(
                 routes, members=members, owners=[one and alias(one, one) for one in routes.owners]
             )
-        self.routes = routes
+        self._use(routes)
 
     async def _seeds(self) -> list[Address]:
         if self.config.discovery is None and not any(map(is_name, self.config.peers)):
@@ -346,9 +370,9 @@ class ClientBackend(ClusterBackend):
     async def close(self) -> None:
         """Cancel loads, close the connections and leave the host's store. Idempotent."""
         if self._pid != os.getpid():
-            self.tasks.leave_to_parent()
-            self._begin_anew()
-        self.is_closed, self._is_running, self.routes = True, self._on_first_run is None, None
+            self._leave_parent()
+        self.is_closed, self._is_running = True, self._on_first_run is None
+        self._use(None)
         try:
             await self.tasks.cancel()
         finally:
@@ -356,7 +380,9 @@ class ClientBackend(ClusterBackend):
             if self._host is not None:
                 self._host.leave()
             endpoints = self._endpoints.copy()
-            for endpoint in endpoints.values():
-                endpoint.end()
-        if (loop := running_loop()) in endpoints and loop and not await is_blocking():
-            await asyncio.wait([endpoints[loop].task])
+            here = driving_loop()
+            for loop, endpoint in endpoints.items():
+                if loop is not here:
+                    endpoint.close_soon()
+        if here is not None and here in endpoints:
+            await endpoints[here].close()

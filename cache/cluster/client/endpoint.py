@@ -1,10 +1,10 @@
-"""`Endpoint`: a client's connections on one event loop. They end with that loop's tasks."""
+"""`Endpoint`: a client's connections on one event loop. They end with that loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextvars import Context
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
 
 from cache.cluster.calls.lines import LoopLines
 from cache.cluster.config import ClusterConfig
@@ -13,6 +13,7 @@ from cache.cluster.ids import Address
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.metrics import Metrics
+from cache.threads import running_loop
 
 
 class Endpoint:
@@ -49,23 +50,38 @@ class Endpoint:
         self.lines = LoopLines(self.rpc, on_silence=on_silence)
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
-        self._ending: asyncio.Future[None] = self._loop.create_future()
-        self.task = self._loop.create_task(self._keep(), name="cache.client", context=Context())
+        self._is_closing = False
+        # `asyncio.run` closes open generators at its end. Unlike a task, one is no obstacle for a program
+        # that waits for all tasks, or that just closes its loop.
+        self._keeper = self._keep()
+        with suppress(StopIteration):
+            self._keeper.asend(None).send(None)
 
-    async def _keep(self) -> None:
+    async def _keep(self) -> AsyncGenerator[None, None]:
         try:
-            await self._ending
+            yield
         finally:
-            self._on_end()
-            try:
-                await self.rpc.close()
-            finally:
-                await self._transport.close()
-                await self._scope.close()
+            if running_loop() is self._loop:
+                await self._close()
 
-    def end(self) -> None:
-        """Have the connections closed. Any thread may call this."""
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(
-                lambda: self._ending.done() or self._ending.set_result(None)
-            )
+    async def close(self) -> None:
+        """Close the connections. Idempotent."""
+        if not self._is_closing:
+            await self._keeper.aclose()
+
+    async def _close(self) -> None:
+        self._is_closing = True
+        self._on_end()
+        try:
+            await self.rpc.close()
+        finally:
+            await self._transport.close()
+            await self._scope.close()
+
+    def close_soon(self) -> None:
+        """Have the connections closed when their loop runs. Any thread may call this."""
+        with suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._begin_closing)
+
+    def _begin_closing(self) -> None:
+        self._closing = self._loop.create_task(self.close(), name="cache.client")

@@ -15,7 +15,7 @@ import msgspec
 
 from cache.clock import Clock
 from cache.cluster.calls.messages import Read, Run
-from cache.cluster.calls.parts import is_narrowed
+from cache.cluster.calls.router import is_narrowed
 from cache.cluster.calls.serving import Server
 from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.report_types import STEP, STEPS

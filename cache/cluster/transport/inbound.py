@@ -223,6 +223,7 @@ class InboundConnection(Connection):
 
         Traffic proves nothing, because it may be just as old. But the stream is ordered, so the caller sent
         every frame behind an ECHO after this end sent that ECHO. The handshake is the first such round trip.
+        A blocking caller has no series, and may start another round trip after any pause.
         """
         if self.context.clock.monotonic() - self._proven_at > AGE_MAX:
             self.end(Ending(f"no round trip to the caller within {AGE_MAX:.0f} s"))
@@ -265,7 +266,11 @@ class InboundConnection(Connection):
 
     def handle(self, received: list[frames.Frame]) -> None:
         """Handle frames in order until the replies fill the buffer or a client's turn is over."""
-        self.end_if_stale()
+        if self.context.clock.monotonic() - self._proven_at > AGE_MAX:
+            if self.series or any(
+                kind not in (frames.PING, frames.ECHO) for kind, _, _ in received
+            ):
+                self.end_if_stale()
         if self._is_unused and not self.ended:
             self._is_unused = False
             self.on_first_use()
@@ -288,7 +293,9 @@ class InboundConnection(Connection):
             if self.congested or self._deferred:
                 self._held = list(rest)
                 break
-        if self._is_client:
+        if self._is_client and (
+            self._held or self._deferred or self._parser.held_bytes or self._backlog.size_bytes
+        ):
             self._regulate()
 
     def pause_writing(self) -> None:

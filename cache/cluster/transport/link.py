@@ -227,6 +227,11 @@ class Link(Connection):
         self.abandon()
         raise self._error(UnavailableError, ELSEWHERE)
 
+    def _too_large(self, size: int) -> CacheError:
+        return CodecError(
+            f"message of {size} bytes is over limits.frame_bytes_max ({self._body_bytes_max})"
+        )
+
     def _overload(self, reason: str) -> CacheError:
         self.context.overloads.add()
         return self._error(OverloadedError, reason)
@@ -236,9 +241,7 @@ class Link(Connection):
         if self.ended:
             raise self._error(ReroutedError, "the route is changing")
         if size > self._body_bytes_max:
-            raise CodecError(
-                f"message of {size} bytes is over limits.frame_bytes_max ({self._body_bytes_max})"
-            )
+            raise self._too_large(size)
         limit = self._in_flight_max
         if waiting >= limit and not fits_reserve(message, waiting, limit):
             raise self._overload(f"{waiting} messages are pending (limits.in_flight_max)")
@@ -262,6 +265,9 @@ class Link(Connection):
     def established(self, peer: Hello) -> None:
         """Send the calls and one-way messages that waited for the handshake."""
         self._open = True
+        if peer.frame_bytes_max:  # A client's limit may differ from the member's.
+            theirs = peer.frame_bytes_max - frames.ENVELOPE_BYTES
+            self._body_bytes_max = min(self._body_bytes_max, theirs)
         self.is_elsewhere = bool(peer.member) and peer.address != self.address
         self.context.links_opened.add()
         self._last_contact_at = self.confirmed_at = self.context.clock.monotonic()
@@ -279,11 +285,14 @@ class Link(Connection):
             self._time_out(request_id)  # After a pause, the link may open before the next sweep.
         for request_id, (body, anybody) in self._unsent.items():
             if self.is_elsewhere and not anybody:
-                future, _ = self._pending.pop(request_id)
-                if not future.done():
-                    future.set_exception(self._error(UnavailableError, ELSEWHERE))
+                error = self._error(UnavailableError, ELSEWHERE)
+            elif len(body) > self._body_bytes_max:
+                error = self._too_large(len(body))
             else:
                 self.send(frames.REQUEST, request_id, body)
+                continue
+            if not (future := self._pending.pop(request_id)[0]).done():
+                future.set_exception(error)
         if self.is_elsewhere:
             self._drop_one_way()
         for body in self._unsent_one_way:

@@ -458,11 +458,11 @@ class RpcEndpoint:
             self._keepalive_timer = loop.call_later(KEEPALIVE_INTERVAL, self._keep_alive)
 
     def _keep_alive(self) -> None:
-        """Ping every link, and end the inbound streams that are stale."""
+        """Ping every link, and end the stale streams of links. A blocking caller sends nothing while idle."""
         self._keepalive_timer = None
         for link in list(self._links.values()):
             link.keep_alive()
-        for connection in [one for one in self._inbound if one not in self._relayed]:
+        for connection in [one for one in self._inbound if one.series and one not in self._relayed]:
             connection.end_if_stale()
         if self._links or self._inbound:
             self._arm_keepalive()

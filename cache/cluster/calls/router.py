@@ -1,0 +1,94 @@
+"""`Router`: finds the owners of keys and parts by the routes of one table. Pure.
+
+A *narrowed* part is made of the partitions that one member owns in one shard.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.msgpack import encode
+
+from cache.cluster.calls.messages import Routes, WireKey
+from cache.cluster.ids import Address
+from cache.codec import check_key, encode_key
+from cache.keys import Key
+from cache.store.addresses import SHARD_SHIFT, At, locate_in_cluster, partition_of
+from cache.store.member_rows import scope_of
+
+SPLITS_MAX: Final = 4096
+
+ITEM_BYTES: Final = 1024
+"""What a key or an operation counts in a message besides its own bytes. This bounds their number."""
+
+TARGETS_BYTES_MAX: Final = 16_384 * ITEM_BYTES
+"""The bound of the remembered targets, by their sizes. They take about a quarter of that in memory."""
+
+Lane = tuple[Address, str, int]
+"""An owner, a map and the number of partitions: what the keys of one `Read` share."""
+
+Target = tuple[Lane, int, WireKey, int]
+"""Where to read a key: its lane, its partition, its form on the wire, and its size there."""
+
+
+class Router:
+    """Remembers its answers. Any thread may use it."""
+
+    def __init__(self, routes: Routes, key_bytes_max: int) -> None:
+        self.routes = routes
+        self.targets: dict[str, dict[object, Target]] = {}
+        """For each map: the `target` of recent text keys."""
+        self._key_bytes_max = key_bytes_max
+        self._targets_bytes = 0
+        self._splits: dict[tuple[bytes, int], list[bytes]] = {}
+
+    def owner_of(self, at: At) -> Address | None:
+        """Return the address of the owner of a key or a narrowed part, or None if there is none."""
+        owners = self.routes.owners
+        if is_narrowed(at):
+            return owners[min(scope_of(at[1])) % len(owners)]
+        return owners[partition_of(at[2], len(owners))]
+
+    def target(self, name: str, key: Key) -> Target | None:
+        """Return where to read a key, or None if it has no owner. Raise `CodecError` if it is invalid."""
+        owners, encoded = self.routes.owners, encode_key(key)
+        if len(encoded) > self._key_bytes_max:
+            check_key(encoded, self._key_bytes_max)
+        partition = partition_of(locate_in_cluster(name, encoded)[2], len(owners))
+        if (address := owners[partition]) is None:
+            return None
+        lane, size = (address, name, len(owners)), ITEM_BYTES + len(encoded)
+        if type(key) is not str:
+            return lane, partition, (encoded,), size
+        self._targets_bytes += size
+        if self._targets_bytes > TARGETS_BYTES_MAX:
+            self.targets, self._targets_bytes = {}, size
+        target = self.targets.setdefault(name, {})[key] = lane, partition, key, size
+        return target
+
+    def split(self, at: At) -> list[At]:
+        """Return the narrowed parts that together reach the keys of a part."""
+        name, part, spot = at
+        shard = spot >> SHARD_SHIFT
+        if (scopes := self._splits.get((part, shard))) is None:
+            if len(self._splits) > SPLITS_MAX:
+                self._splits = {}
+            scopes = self._splits[part, shard] = self._scopes(part, shard)
+        return [(name, scope, spot) for scope in scopes]
+
+    def _scopes(self, part: bytes, shard: int) -> list[bytes]:
+        owners, count = self.routes.owners, len(self.routes.owners)
+        first, last = (
+            partition_of(spot, count)
+            for spot in (shard << SHARD_SHIFT, (shard + 1 << SHARD_SHIFT) - 1)
+        )
+        found: dict[Address | None, list[int]] = {}
+        for partition in range(first, last + 1):
+            if not part or partition in scope_of(part):
+                found.setdefault(owners[partition], []).append(partition)
+        return [encode((self.routes.epoch, partitions)) for partitions in found.values()]
+
+
+def is_narrowed(at: At) -> bool:
+    """Return whether an address is that of a narrowed part. No key or name begins like this pair."""
+    return at[1][:1] == b"\x92"
