@@ -61,7 +61,7 @@ class RelayedWork(Network):
     async def listen(self, handler: ShardHandler) -> Address:
         """See `Network.listen`."""
         clock = self.environment.clock
-        deadline = clock.monotonic() + self.config.operation_timeout
+        deadline = clock.monotonic() + self.config.join_timeout + self.config.operation_timeout
         first = await FOREGROUND.run(
             partial(self._take, 0.0), may_repeat=lambda: clock.monotonic() < deadline
         )

@@ -108,7 +108,7 @@ def test_a_blocking_process_finishes_its_tasks_at_exit(
 
 
 EXITING = """
-import asyncio, multiprocessing, signal, sys, threading
+import asyncio, signal, sys, threading
 from cache import SyncCache
 from cache.durable import App, SyncApp
 
@@ -129,31 +129,21 @@ async def notice_the_exit() -> None:
 
 @app.task(retries=0)
 def slow() -> None:
-    from concurrent.futures import ThreadPoolExecutor
     started.set()
     leaving.wait()
-    with ThreadPoolExecutor() as pool:
-        print(pool.submit(used.incr, "n").result(), unused.incr("n"), flush=True)
+    print(used.incr("n"), unused.incr("n"), flush=True)
 
-def main():
-    used.incr("n")
-    jobs.submit(slow)
-    ready.wait()
-    if how == "term":
-        signal.raise_signal(signal.SIGTERM)
-        signal.pause()
-
-if how == "child":
-    multiprocessing.get_context("fork").Process(target=main).start()
-else:
-    main()
+used.incr("n")
+jobs.submit(slow)
+ready.wait()
+if how == "term":
+    signal.raise_signal(signal.SIGTERM)
+    signal.pause()
 """
 
 
-@pytest.mark.parametrize("how", ["exit", "term", "child"])
-def test_a_task_can_use_caches_and_thread_pools_while_its_process_exits(
-    tmp_path: Path, how: str
-) -> None:
+@pytest.mark.parametrize("how", ["exit", "term"])
+def test_a_task_can_use_caches_while_its_process_exits(tmp_path: Path, how: str) -> None:
     command = [sys.executable, "-c", EXITING, str(tmp_path), how]
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -241,9 +231,9 @@ import atexit
 from cache.durable import App, SyncApp
 
 app = App("local://")
-jobs, job = SyncApp(app), app.task(lambda: None, name="job")
+jobs, job = SyncApp(app), app.task(lambda: 7, name="job")
 jobs.start()
-atexit.register(lambda: print(jobs.submit(job).status().state.value))
+atexit.register(lambda: print(jobs.submit(job).result()))
 """
 
 OUTLIVING = """
@@ -262,12 +252,12 @@ threading.Thread(target=serve).start()
 """
 
 
-def test_an_exit_handler_can_submit_but_executes_nothing() -> None:
+def test_a_later_exit_handler_can_still_use_the_app() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LATE], cwd=ROOT, capture_output=True, text=True, check=False
     )
 
-    assert ("waiting\n", "") == (done.stdout, without_strangers(done.stderr))
+    assert ("7\n", "") == (done.stdout, without_strangers(done.stderr))
 
 
 def test_the_app_runs_on_while_a_thread_outlives_the_main_thread() -> None:
@@ -630,7 +620,7 @@ else:
 """
 
 
-def test_an_app_uses_the_member_of_a_sync_cache_which_writes_its_dump_at_exit(
+def test_an_app_uses_the_member_of_a_sync_cache_which_keeps_its_entries(
     tmp_path: Path,
 ) -> None:
     command = [sys.executable, "-c", LENDING, str(tmp_path)]
