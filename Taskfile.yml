@@ -174,34 +174,15 @@ tasks:
     internal: true
     cmds: ['"{{.PYTHON}}" -m pip install -qq --group bench --group bench-local']
 
-  bench:
-    desc: Measure the speed bars, and compare with Redis, memcached and other caches (under 15 minutes); arguments after --
-    deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_all.py {{.CLI_ARGS}}"]
-
-  bench-record:
-    desc: Run the benchmarks and record them as the baseline, with plots and the tables of benchmarks/README.md
-    deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_all.py --record"]
-
-  bench-compare:
-    desc: Compare ratios of the speed bars with the recorded ones; fails when one fell by more than 25 %; arguments after --
-    deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_compare.py {{.CLI_ARGS}}"]
-
   bench-host:
     desc: The store of one host against redis-py
     deps: [bench-setup]
     cmds: ["{{.PYTHON}} benchmarks/bench_host.py {{.CLI_ARGS}}"]
 
-  bench-map:
-    desc: Operations of a map against Redis, call by call
+  bench-cluster:
+    desc: A cluster against redis-py, a kill of a member, and reads during a join (under three minutes); arguments after --
     deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_map.py {{.CLI_ARGS}}"]
-
-  bench-memory:
-    desc: Bytes per entry, resident memory under a limit and after a million overwrites
-    cmds: ["{{.PYTHON}} benchmarks/bench_memory.py {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} benchmarks/bench_cluster.py {{.CLI_ARGS}}"]
 
   bench-flight:
     desc: Check that a key is loaded once when many processes request it

@@ -39,7 +39,7 @@ async def main() -> int:
     arguments = parser.parse_args()
     rows: list[list[str]] = []
     figures: dict[str, float] = {}
-    async with redis_server("free") as port:
+    async with redis_server() as port:
         url = f"redis://127.0.0.1:{port}/0"
         bare = redis_py.Redis(host="127.0.0.1", port=port)
         async with cache.open(url, prefix="bench") as ours:

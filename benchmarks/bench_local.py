@@ -25,7 +25,6 @@ from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.bars import Bar, Figure, ratios
 from benchmarks.rivals import awaited, blocking, hit_counters
 from benchmarks.support import optional, print_table, resident_bytes, write_json
 from cache.clock import SystemClock
@@ -346,9 +345,10 @@ def draw(speed: dict[str, float], hits: dict[str, dict[str, list[float]]], folde
     print(f"\nplots: {folder}")
 
 
-def cost_of(name: str, times: Sequence[float], plain: Sequence[float]) -> Figure:
-    """Return the cost of a call as a multiple of `dict.get` in the same round."""
-    return Figure(Bar(name, None, is_least=False), tuple(ratios(times, plain)))
+def cost_of(times: Sequence[float], plain: Sequence[float]) -> list[str]:
+    """Return the median and the spread of a call's cost, as a multiple of `dict.get` in the same round."""
+    ratios = [ours / theirs for ours, theirs in zip(times, plain, strict=True)]
+    return [f"{statistics.median(ratios):.2f}×", f"{min(ratios):.2f} - {max(ratios):.2f}"]
 
 
 def print_pauses(pauses: dict[str, Any]) -> None:  # Any: see `measure_pauses`
@@ -409,8 +409,8 @@ def main() -> int:
     taken = asyncio.run(measure_speed(arguments.rounds))
     taken["s3fifo get_nowait, no loop"] = measure_without_loop(arguments.rounds)
     speed = {name: statistics.median(times) for name, times in taken.items()}
-    costs = {name: cost_of(name, times, taken["dict.get"]) for name, times in taken.items()}
-    rows = [[name, f"{speed[name]:.0f}", *cost.row()[2:4]] for name, cost in costs.items()]
+    costs = {name: cost_of(times, taken["dict.get"]) for name, times in taken.items()}
+    rows = [[name, f"{speed[name]:.0f}", *cost] for name, cost in costs.items()]
     header = ["call", "ns", "of dict.get", "spread"]
     print_table(f"Hits among {KEY_COUNT:,} keys", header, rows)
 
@@ -431,10 +431,8 @@ def main() -> int:
 
     pauses = measure_pauses()
     print_pauses(pauses)
-    peers = {name: cost.to_json() for name, cost in costs.items()}
     figures = {
         "speed_ns": speed,
-        "peers": peers,
         "entry_bytes": entries,
         "hit_percent": hits,
         "pauses": pauses,

@@ -76,7 +76,7 @@ async def main(arguments: argparse.Namespace) -> int:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         ports = {
-            "redis": await stack.enter_async_context(redis_server("free")),
+            "redis": await stack.enter_async_context(redis_server()),
             "one member": await start_members(stack, folder, 1),
             "one of three members": await start_members(stack, folder, 3),
         }

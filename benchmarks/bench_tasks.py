@@ -105,7 +105,7 @@ async def start_server(kind: str, folder: Path, stack: AsyncExitStack, roots: li
     if kind == "folder":
         return f"cluster://siblings/bench?data_dir={folder}"
     if kind == "redis":
-        return f"redis://127.0.0.1:{await stack.enter_async_context(redis_server('free'))}"
+        return f"redis://127.0.0.1:{await stack.enter_async_context(redis_server())}"
     if kind.startswith("raft"):
         peers = ",".join(f"127.0.0.1:{free_port()}" for _ in range(3))
         disk = f"&data_dir={folder}/{{port}}" if kind == "raft" else ""

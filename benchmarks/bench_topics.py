@@ -132,7 +132,7 @@ async def compare(arguments: argparse.Namespace) -> int:
 
     config = ClusterConfig.local(cluster_name=CLUSTER, bind="127.0.0.1:0")
     async with (
-        redis_server("free") as port,
+        redis_server() as port,
         redis.asyncio.Redis(port=port) as client,
         Node(config) as node,
     ):

@@ -17,9 +17,8 @@ from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.bench_memory import MIB, process_ids
 from benchmarks.support import open_files, print_table, resident_bytes, write_json
-from cache.cluster.config import LimitsConfig
+from cache.cluster.config import MIB, LimitsConfig
 from cache.testing.cluster import TestCluster
 from cache.testing.running import run_cluster
 
@@ -42,6 +41,12 @@ async def work(cluster: TestCluster, number: int, until: float, counts: list[int
         await users.delete_many(keys[35:])
         await users.incr(f"c{rng.randrange(20)}")
         counts[0] += 126
+
+
+def process_ids(cluster: TestCluster) -> list[int]:
+    """Return the process ids of the members."""
+    world: Any = cluster._world  # Any: the processes world
+    return [backend.process.pid for backend in world._members.values()]
 
 
 async def watch(cluster: TestCluster, until: float, samples: list[dict[str, Any]]) -> None:
@@ -87,7 +92,6 @@ def main(arguments: argparse.Namespace) -> int:
         size=3,
         replica_count=2,
         partition_count=256,
-        tombstone_lifetime=30.0,
         limits=LimitsConfig(memory_bytes_max=MEMORY_LIMIT),
     )
     rows, good = [], True

@@ -6,7 +6,6 @@ each figure is a median over the rounds, and the result is a ratio.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import importlib
 import json
@@ -20,7 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from tests.ports import free_port
 
@@ -39,56 +38,24 @@ def optional(name: str) -> Any | None:  # Any: a module that may be missing
         return None
 
 
-def pin(pid: int, placement: str, *, index: int) -> None:
-    """Pin a process: `same` to the first core, `cross` to core `index`, `free` not at all."""
-    if placement == "free" or not hasattr(os, "sched_setaffinity"):
-        return
-    cores = sorted(os.sched_getaffinity(0) if index == 0 else range(os.cpu_count() or 1))
-    chosen = cores[0] if placement == "same" else cores[index % len(cores)]
-    os.sched_setaffinity(pid, {chosen})
-
-
 class MissingServerError(Exception):
     """The server to compare with is not installed."""
 
 
 @asynccontextmanager
-async def redis_server(placement: str) -> AsyncIterator[int]:
+async def redis_server() -> AsyncIterator[int]:
     """Run a redis-server without persistence on a free port; yield the port."""
-    options = ["--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
-    async with _server("redis-server", "--port", options, placement) as port:
-        yield port
-
-
-@asynccontextmanager
-async def memcached_server(placement: str) -> AsyncIterator[int]:
-    """Run memcached on a free port, with enough memory for all benchmarks; yield the port."""
-    options = ["-l", "127.0.0.1", "-U", "0", "-m", "256", "-I", "2m", "-t", "1", "-u", "nobody"]
-    async with _server("memcached", "-p", options, placement) as port:
-        yield port
-
-
-@asynccontextmanager
-async def _server(
-    name: str, port_option: str, options: Sequence[str], placement: str
-) -> AsyncIterator[int]:
-    """Run a server until the block is left.
-
-    Raises:
-        MissingServerError: it is not installed.
-    """
-    binary = shutil.which(name)
+    binary = shutil.which("redis-server")
     if binary is None:
-        raise MissingServerError(f"{name} is not installed: `apt-get install {name}`")
+        raise MissingServerError("redis-server is not installed: `apt-get install redis-server`")
     port = free_port()
     process = await asyncio.create_subprocess_exec(
         binary,
-        *[port_option, str(port), *options],
+        *["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"],
         stdout=asyncio.subprocess.DEVNULL,
         stdin=asyncio.subprocess.DEVNULL,
     )
     try:
-        pin(process.pid, placement, index=1)
         await _answering(port)
         yield port
     finally:
@@ -197,26 +164,6 @@ def run(main: Awaitable[int], *, loop: str = "auto") -> int:
 
     with asyncio.Runner(loop_factory=factory) as runner:
         return runner.run(body())
-
-
-def contest_parser(description: str | None, *, seconds: float) -> argparse.ArgumentParser:
-    """Return a parser for the common options: rounds, their length, placement and JSON output."""
-    parser = argparse.ArgumentParser(
-        description=description, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=5, help="rounds that count, each contender")
-    parser.add_argument("--seconds", type=float, default=seconds, help="length of a round")
-    parser.add_argument("--placement", choices=["same", "cross", "free"], default="free")
-    parser.add_argument("--json", type=Path, help="write the figures there")
-    return parser
-
-
-def run_contest(name: str, main: Awaitable[int], *, loop: str = "auto") -> NoReturn:
-    """Run `main` and exit with its code, or with a message that names a missing server."""
-    try:
-        raise SystemExit(run(main, loop=loop))
-    except MissingServerError as error:
-        raise SystemExit(f"{name}: {error}") from error
 
 
 def resident_bytes(process: int | str) -> int:

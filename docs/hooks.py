@@ -19,7 +19,6 @@ OUTSIDE: Final = (
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "benchmarks/README.md",
-    "benchmarks/**/*.svg",
 )
 RELATIVE_LINK: Final = re.compile(r"\[([^\]]*)\]\(([^)\s#:]+)(#[^)\s]*)?\)")
 
