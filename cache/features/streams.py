@@ -12,7 +12,8 @@ from typing import Any, Final, Generic, Protocol, Self, TypeVar
 from msgspec import MsgspecError
 from msgspec.msgpack import decode, encode
 
-from cache.errors import ClosedError, ConfigError
+from cache.errors import NO_RESPONSE, ClosedError, ConfigError, NoQuorumError, OverloadedError
+from cache.features.drivers import is_blocking, sleep
 from cache.store.addresses import At
 from cache.store.records import Message
 
@@ -23,6 +24,8 @@ FETCH: Final = 256
 
 LOOK_INTERVAL: Final = 0.5
 """Seconds after which a reader looks without a signal, because a writer may have died before it gave one."""
+
+RETRY_PAUSE: Final = 0.2
 
 
 class Signals(Protocol):
@@ -44,7 +47,8 @@ class Signals(Protocol):
 class Stream(ABC, Generic[T]):
     """Messages of some logs. Use `async with`, then `async for`.
 
-    If several tasks read one stream, one of them receives each message.
+    If several tasks read one stream, one of them receives each message. While a cluster does not
+    serve, a reader waits.
     """
 
     def __init__(self, signals: Signals, places: Sequence[At], reader: bytes) -> None:
@@ -83,15 +87,17 @@ class Stream(ABC, Generic[T]):
         self._state = "open"
         try:
             await self._begin()
-        except BaseException:
-            await self.__aexit__()
+        except BaseException as error:
+            await self.__aexit__(type(error))
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object = None, *_: object) -> None:
         was_open, self._state = self._state == "open", "closed"
         for at in self._places if was_open else ():
             self._leave(at)
+        if was_open and kind is None:
+            await is_blocking()  # The tasks of `Backend.send` go ahead of the caller's next call.
 
     def __aiter__(self) -> Self:
         return self
@@ -112,7 +118,11 @@ class Stream(ABC, Generic[T]):
             if is_last:
                 return None
             marks, is_last = signals.marks(*self._places), signals.monotonic() >= deadline
-            has_fetched, now = await self._look(marks), signals.monotonic()
+            try:
+                has_fetched, now = await self._look(marks), signals.monotonic()
+            except (*NO_RESPONSE, NoQuorumError, OverloadedError):  # The logs outlast an outage.
+                await sleep(max(0.0, min(RETRY_PAUSE, deadline - signals.monotonic())))
+                continue
             await signals.wait(marks, 0.0 if has_fetched else min(self._look_at, deadline) - now)
         if self._state == "new":
             raise ClosedError(f"{self!r}: enter it first, with `with` or `async with`")
@@ -131,8 +141,8 @@ class Stream(ABC, Generic[T]):
                 elif self._fetched.get(at) is after:  # Otherwise another task was faster.
                     self._fetched[at] = messages[-1].place
                     self._queue.extend((at, message) for message in messages)
-        self._seen = seen
-        return seen != marks
+        self._seen = {at: seen[at] for at in marks if at in seen}
+        return self._seen != marks
 
 
 def pack_position(places: object) -> str:

@@ -21,6 +21,7 @@ import pytest
 from cache import open as open_cache
 from cache.clock import SystemClock
 from cache.cluster import ClusterClient, ClusterConfig, NearCache, Node
+from cache.cluster.environment import Environment
 from cache.cluster.membership import service as membership
 from cache.cluster.opened import ClusterCache
 from cache.cluster.system import system_environment
@@ -111,31 +112,34 @@ class ShiftedClock(SystemClock):
 
 
 @asynccontextmanager
-async def distributed(members: int, near_cache: NearCache | None = None) -> AsyncIterator[Subject]:
-    """Yield a map of real nodes in this process, used through the member that joined last."""
-    clock = ShiftedClock()
-    environment = replace(system_environment(), clock=clock)
-    async with contextlib.AsyncExitStack() as stack:
-        nodes: list[Node] = []
-        peers: list[str] = []
-        for _ in range(members):
-            config = ClusterConfig.local(
-                bind="127.0.0.1:0", peers=peers, partition_count=16, leave_timeout=0.5
-            )
-            node = await stack.enter_async_context(Node(config, environment=environment))
-            nodes.append(node)
-            peers.append(node.address)
+async def members(count: int, environment: Environment | None = None) -> AsyncIterator[Node]:
+    """Yield the last of some real nodes in this process."""
+    nodes: list[Node] = []
+    try:
+        for _ in range(count):
+            peers = [node.address for node in nodes]
+            config = ClusterConfig.local(bind="127.0.0.1:0", peers=peers, partition_count=16)
+            nodes.append(Node(config, environment=environment))
+            await nodes[-1].start()
         # A migration may overtake a load, which the contract allows.
-        await eventually(lambda: all(is_balanced(node, members) for node in nodes))
-        entries = node.map("contract", near_cache=near_cache)
-        yield Subject(entries, clock.advance, elapsed=4.0)
+        await eventually(lambda: all(is_balanced(node, count) for node in nodes))
+        yield nodes[-1]
+    finally:
+        await asyncio.gather(*(node.abort() for node in nodes))
 
 
-def is_balanced(node: Node, members: int) -> bool:
+@asynccontextmanager
+async def distributed(count: int) -> AsyncIterator[Subject]:
+    clock = ShiftedClock()
+    async with members(count, replace(system_environment(), clock=clock)) as node:
+        yield Subject(node.map("contract"), clock.advance, elapsed=4.0)
+
+
+def is_balanced(node: Node, count: int) -> bool:
     """Return whether nothing is left to be moved, and each member has its share."""
     stats = node.stats()
-    share = node.config.partition_count // members
-    return stats.settled and stats.members == members and stats.owned in (share, share + 1)
+    share = node.config.partition_count // count
+    return stats.settled and stats.members == count and stats.owned in (share, share + 1)
 
 
 @asynccontextmanager
@@ -143,16 +147,9 @@ async def through_a_client(near_cache: NearCache | None = None) -> AsyncIterator
     """Yield a map of two members in this process, used through a client."""
     clock = ShiftedClock()
     environment = replace(system_environment(), clock=clock)
-    config = ClusterConfig.local(partition_count=16, leave_timeout=0.5)
-    async with Node(config, environment=environment) as first:
-        joining = config.with_changes(peers=(first.address,))
-        async with Node(joining, environment=environment) as second:
-            # A loaded value is not stored if its partition moves during the load.
-            await eventually(lambda: all(is_balanced(node, 2) for node in (first, second)))
-            seeds = [first.address, second.address]
-            async with ClusterClient(seeds, environment=environment) as client:
-                entries = client.map("contract", near_cache=near_cache)
-                yield Subject(entries, clock.advance, elapsed=4.0)
+    async with members(2, environment) as node:
+        async with ClusterClient([node.address], environment=environment) as client:
+            yield Subject(client.map("contract", near_cache=near_cache), clock.advance, elapsed=4.0)
 
 
 @asynccontextmanager
@@ -286,14 +283,11 @@ KEEPING: Final[Mapping[str, Maker]] = {
     "blocking map": blocking_map,
     "host": on_a_host,
     "blocking host": blocking_on_a_host,
-    "map of one member": partial(distributed, 1),
     "map of three members": partial(distributed, 3),
     "blocking map through a client": blocking_through_a_client,
-    "map through a client": through_a_client,
     "map with near copies through a client": partial(
         through_a_client, NearCache(staleness_bound=5.0)
     ),
-    "map with near copies": partial(distributed, 3, NearCache(staleness_bound=5.0)),
 }
 EVERY: Final[Mapping[str, Maker]] = {**KEEPING, "null": null}
 

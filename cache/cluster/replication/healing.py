@@ -17,10 +17,21 @@ from cache.cluster.replication.leads import Lead
 from cache.cluster.replication.messages import Reconcile, Written
 from cache.cluster.replication.owner import Owner
 from cache.cluster.replication.replicas import Replicas
+from cache.cluster.replication.rows import NoteGap, shard_at
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, NotOwnerError, RemoteProtocolError
 from cache.logs import GuardedLogger
-from cache.store.changes import ENTRY, RECORD, SWEEP, Change, EntryChange, Mark, absence_of, mark_of
+from cache.store.changes import (
+    ENTRY,
+    RECORD,
+    SWEEP,
+    Change,
+    EntryChange,
+    LogChange,
+    Mark,
+    absence_of,
+    mark_of,
+)
 
 logger = GuardedLogger(__name__)
 
@@ -162,6 +173,11 @@ class Healer:
             if not is_known:
                 dropped = [mark for mark in held if mark[0] == ENTRY]
             self._replicas.take([*map(absence_of, dropped), *taken], is_copy=False)
+            for lost in {
+                mark_of(one): one for one in theirs if isinstance(one, LogChange)
+            }.values():
+                if lost not in taken:
+                    self._replicas.run(NoteGap(shard_at(lost.spot), lost.name, lost.last))
             self._count(theirs, taken, held.intersection(dropped))
         self._done[lead] = healings
 

@@ -9,6 +9,7 @@ from cache.store.addresses import SHARD_SHIFT, At, spans_of
 from cache.store.changes import Change, Mark, RecordChange, size_of
 from cache.store.member_rows import MemberRows
 from cache.store.operation import Operation
+from cache.store.records import PLACE
 from cache.store.rows import Rows
 
 
@@ -93,6 +94,22 @@ class EndLoads(Operation[bool], frozen=True):
     def apply(self, rows: Rows, now: float) -> bool:
         for partition in self.partitions:
             cast(MemberRows, rows).end_loads_in(partition)
+        return True
+
+
+class NoteGap(Operation[bool], frozen=True):
+    """Tells the readers of both sides of a split that a log lacks messages of the other side.
+
+    It appends a message without a value, beyond the places that readers of either side can have.
+    """
+
+    log: str
+    other_end: bytes
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        if end := max(rows.logs.end(self.log), self.other_end):
+            segment, origin, number = PLACE.unpack(end)
+            rows.logs.append(self.log, b"", now, place=PLACE.pack(segment, origin, number + 2))
         return True
 
 

@@ -99,7 +99,7 @@ class ReliableSubscription(Stream[ReliableMessage]):
         return (await self._backend.run(ReadLog(at, after, FETCH)))[0]
 
     def _take(self, at: At, message: Message) -> ReliableMessage | None:
-        if not message.value:  # The reader was beyond the end. The next message tells of the gap.
+        if not message.value:  # A split has healed. The next message tells of the gap.
             self._missed = 1
             return None
         self._read = message.place

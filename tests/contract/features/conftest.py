@@ -1,17 +1,59 @@
-"""The caches that have every feature: in a process, on a host and as a member; async and blocking."""
+"""The caches that have every feature: in a process, on a host, as a member and as a client; async and blocking."""
 
 import asyncio
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
 import cache
 from tests.contract.blocking import InThreads
+from tests.contract.conftest import members
 
 URLS = {
     "local": "local://",
     "host": "cluster://siblings/features?directory={folder}",
     "member": "cluster://127.0.0.1:0/features?preset=local&partitions=16&leave_timeout=0.5",
+    "one of three": None,
+    "client": "client://{seed}/features",
 }
+
+
+def pytest_collection_modifyitems(items):
+    """A cluster takes a while to start, so it gets one driver, and no namespace."""
+
+    def is_needed(item):
+        given = getattr(getattr(item, "callspec", None), "params", {})
+        if "features" not in item.path.parts or given.get("backend") not in (
+            "one of three",
+            "client",
+        ):
+            return True
+        if given.get("shop") == "namespace":
+            return False
+        if given["backend"] == "client":  # A client has no settings for the members.
+            has_options = "open_shop" in item.fixturenames and "whole" not in item.fixturenames
+            return given.get("driver") != "async" and not has_options
+        is_closed = "closing_the_cache" in item.name  # A map of a `Node` ends only with that.
+        return given.get("driver") == "async" and "whole" in item.fixturenames and not is_closed
+
+    items[:] = filter(is_needed, items)
+
+
+@pytest.fixture
+def seed():
+    """Returns the address of one of three members, which run in another thread."""
+    address, end = Future(), Future()
+
+    async def serve():
+        async with members(3) as node:
+            address.set_result(node.address)
+            await asyncio.wrap_future(end)
+
+    with ThreadPoolExecutor(1) as thread:
+        serving = thread.submit(asyncio.run, serve())
+        yield address.result(30)
+        end.set_result(None)
+        serving.result()
 
 
 @pytest.fixture(params=URLS)
@@ -20,8 +62,9 @@ def backend(request):
 
 
 @pytest.fixture
-def url(backend, tmp_path):
-    return URLS[backend].format(folder=tmp_path)
+def url(backend, tmp_path, request):
+    seed = request.getfixturevalue("seed") if backend == "client" else None
+    return URLS[backend] and URLS[backend].format(folder=tmp_path, seed=seed)
 
 
 @pytest.fixture(params=["async", "blocking"])
@@ -49,8 +92,12 @@ async def open_shop(url, driver):
 
 
 @pytest.fixture
-def whole(open_shop):
-    return open_shop()
+async def whole(backend, open_shop):
+    if backend == "one of three":
+        async with members(3) as node:
+            yield node.map("features")
+    else:
+        yield open_shop()
 
 
 @pytest.fixture(params=["whole", "namespace"])

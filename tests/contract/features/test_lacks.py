@@ -3,7 +3,6 @@
 import pytest
 
 import cache
-from tests.contract.features.conftest import URLS, listed, take
 
 
 def test_redis_names_what_it_lacks():
@@ -19,16 +18,3 @@ def test_redis_names_what_it_lacks():
         with pytest.raises(cache.ConfigError, match=f"RedisCache has no .*{feature}"):
             call()
     shop.close()
-
-
-async def test_a_client_has_everything_but_topics():
-    async with cache.open(URLS["member"]) as member:
-        client = cache.open(f"client://{member.node.address}/features")
-        with pytest.raises(cache.ConfigError, match="lite member"):
-            client.topic("t")
-        async with client.lock("k"), client.events() as events:
-            await client.add_index("n")
-            await client.set("k", {"n": 1}, if_absent=True)
-            assert await listed(client.find(n=1)) == [("k", {"n": 1})]
-            assert [event.key for event in await take(events, 1)] == ["k"]
-        await client.close()
