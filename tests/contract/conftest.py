@@ -147,9 +147,11 @@ async def through_a_client(near_cache: NearCache | None = None) -> AsyncIterator
     """Yield a map of two members in this process, used through a client."""
     clock = ShiftedClock()
     environment = replace(system_environment(), clock=clock)
-    async with members(2, environment) as node:
-        async with ClusterClient([node.address], environment=environment) as client:
-            yield Subject(client.map("contract", near_cache=near_cache), clock.advance, elapsed=4.0)
+    async with (
+        members(2, environment) as node,
+        ClusterClient([node.address], environment=environment) as client,
+    ):
+        yield Subject(client.map("contract", near_cache=near_cache), clock.advance, elapsed=4.0)
 
 
 @asynccontextmanager

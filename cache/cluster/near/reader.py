@@ -29,7 +29,8 @@ class NearReader:
     def peek(self, name: str, key: Key) -> bytes | None:
         """Return a value that this host owns, or a fresh copy, or `UNKNOWN`."""
         backend = self._backend
-        if (value := backend.peek(name, key)) is not UNKNOWN:
+        value: bytes | None = backend.peek(name, key)
+        if value is not UNKNOWN:
             self.copies.note_read(encode_key(key), value)
             return value
         if backend.is_closed or is_gathering(backend):

@@ -1,4 +1,4 @@
-"""The caches that have every feature: in a process, on a host, as a member and as a client; async and blocking."""
+"""The caches that have every feature: in a process, on a host and in a cluster; async and blocking."""
 
 import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
