@@ -10,9 +10,9 @@ import pytest
 import trustme
 
 from cache.cluster import ClusterClient, ClusterConfig, ConsistentConfig, Node, Siblings, TlsConfig
-from cache.cluster.ids import Address
 from cache.errors import JoinRefusedError
 from tests.fake_dns import fake_dns
+from tests.integration.hosts.members import with_member
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
@@ -76,35 +76,18 @@ async def test_certificates_need_only_the_names(tmp_path: Path) -> None:
             ]
 
 
-async def test_a_name_that_was_resolved_late_is_awaited_until_all_its_hosts_have_joined() -> None:
-    port = free_port()
-    own, other = (ClusterConfig.local(bind=f"{host}:{port}") for host in HOSTS)
-    name = Address(f"web.test:{port}")
-
-    with fake_dns(web=HOSTS):
-        async with Node(own) as node:
-            find_peers = node._services.dumps._find_peers
-            assert set() == await find_peers([name])
-
-            async def is_found() -> bool:
-                return {name} == await find_peers([name])
-
-            async with Node(other.with_changes(peers=(own.bind,))):
-                await eventually(is_found, within=60.0, what="both hosts")
-
-
 async def test_a_host_keeps_its_log_when_the_other_names_are_removed(tmp_path: Path) -> None:
     port, one_voter = free_port(), ConsistentConfig(expected_size=1)
     own, other = f"a.test:{port}", f"b.test:{port}"
-    config = ClusterConfig.local(
-        discovery=Siblings("shop", tmp_path), secret="s" * 32, dump_lifetime=None
-    )
+    config = ClusterConfig.local(discovery=Siblings("shop", tmp_path), secret="s" * 32)
 
     with fake_dns(a=HOSTS[:1], b=HOSTS[1:2]):
-        async with Node(config.with_changes(peers=(own, other), consistent=one_voter)) as node:
+        async with with_member(
+            config.with_changes(peers=(own, other), consistent=one_voter)
+        ) as node:
             await node.consistent.counter("invoice").add(1)
 
-        async with Node(config.with_changes(peers=(own,))) as node:
+        async with with_member(config.with_changes(peers=(own,))) as node:
             assert 2 == await node.consistent.counter("invoice").add(1)
 
 
@@ -116,10 +99,10 @@ async def test_a_host_keeps_its_name_if_a_script_with_another_data_dir_starts_fi
     worker = script.with_changes(data_dir=str(tmp_path / "data"))
 
     with fake_dns(a=HOSTS[:1]):
-        async with Node(worker.with_changes(consistent=one_voter)) as node:
+        async with with_member(worker.with_changes(consistent=one_voter)) as node:
             await node.consistent.counter("invoice").add(1)
 
-        async with Node(script.with_changes(data=False)), Node(worker) as node:
+        async with with_member(script), Node(worker) as node:
             assert 2 == await node.consistent.counter("invoice").add(1)
 
 
@@ -130,14 +113,13 @@ async def test_a_host_keeps_its_vote_through_a_reload_without_dns(tmp_path: Path
         secret="s" * 32,
         peers=(f"a.test:{port}", f"b.test:{port}"),
         consistent=ConsistentConfig(expected_size=1),
-        dump_lifetime=None,
     )
     with fake_dns(a=HOSTS[:1], b=HOSTS[1:]):
-        async with Node(config) as node:
+        async with with_member(config) as node:
             await node.consistent.counter("invoice").add(1)
 
     with fake_dns():
-        async with Node(config) as node:
+        async with with_member(config) as node:
             assert 2 == await node.consistent.counter("invoice").add(1)
 
 
@@ -154,19 +136,18 @@ async def test_hosts_find_each_other_after_a_full_stop_without_dns(
             secret="s" * 32,
             peers=(f"a.test:{port}", f"b.test:{port}"),
             partition_count=8,
-            dump_lifetime=None,
         )
         for host in HOSTS
     )
     with fake_dns(a=HOSTS[:1], b=HOSTS[1:]):
-        async with Node(first), Node(second):
+        async with with_member(first), with_member(second):
             pass
 
     # The hosts share the fake DNS, in which the first one could look the second one up.
     first = first.with_changes(peers=first.peers[:1], join_timeout=1.0)
     second = second.with_changes(advertise=f"{HOSTS[1]}:{port}")
     with fake_dns(**({"b": HOSTS[1:]} if has_own_name else {})):
-        async with Node(first) as one, Node(second) as other:
+        async with with_member(first) as one, with_member(second) as other:
             assert one.id in {member.id for member in other.members()}
 
 
@@ -180,13 +161,12 @@ async def test_a_host_starts_although_another_cluster_has_the_address_of_a_vanis
         advertise=f"{HOSTS[0]}:{port}",
         secret="s" * 32,
         peers=(f"a.test:{port}", f"b.test:{port}"),
-        dump_lifetime=None,
     )
     async with Node(ClusterConfig.local(bind=f"{HOSTS[1]}:{port}", secret="o" * 32)) as stranger:
         with fake_dns(a=HOSTS[:1], b=HOSTS[1:]), pytest.raises(JoinRefusedError):
-            await Node(config).start()
+            await with_member(config).start()
 
         with fake_dns(a=HOSTS[:1]):
-            async with Node(config.with_changes(join_timeout=1.0)) as node:
-                assert HOSTS[1:] == node._finder.resolver.last_answer("b.test")
+            async with with_member(config.with_changes(join_timeout=1.0)) as node:
+                assert HOSTS[1:] == config.discovery.remembered_addresses()["b.test"]
                 assert stranger.id not in {member.id for member in node.members()}

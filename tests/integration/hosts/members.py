@@ -1,11 +1,15 @@
-"""Finds and ends the member processes that the workers of a test have started."""
+"""Finds and ends the members that the workers of a test have started, or runs one in this process."""
 
+import asyncio
 import os
 import signal
 from contextlib import suppress
 from pathlib import Path
 
+from cache.background import LoopThread
+from cache.cluster import Node
 from cache.cluster.hosting.files import MemberFiles
+from cache.cluster.hosting.post import Post
 from cache.store.folder import Place
 from tests.integration.host.workers import until
 
@@ -33,3 +37,40 @@ def end_members(folder):
         return not running
 
     until(have_ended)
+
+
+def with_member(config):
+    """Return `Node(config)` for siblings. Their member starts and closes with it, in a thread.
+
+    The member therefore sees the test's patches, such as a fake DNS.
+    """
+    node = Node(config)
+    if config.is_one_host:
+        return node
+    thread, start, close, running = LoopThread(), node.start, node.close, []
+
+    async def in_thread(coroutine):
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, thread.loop()))
+
+    async def start_both():
+        running.append([post := Post(config), None])
+        try:
+            member = running[0][1] = await in_thread(post.make_node())
+            await in_thread(member.start())
+            post.tell_serving(member)
+            await start()
+        except BaseException:
+            await close_both()
+            raise
+
+    async def close_both():
+        await close()
+        while running:
+            post, member = running.pop()
+            if member is not None:
+                await in_thread(post.close(member))
+            os.close(post._lock)
+            await asyncio.to_thread(thread.stop)
+
+    node.start, node.close = start_both, close_both
+    return node
