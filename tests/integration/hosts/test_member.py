@@ -1,6 +1,7 @@
 """The workers of a host share one member, whose process they start and keep running."""
 
 import asyncio
+import fcntl
 import os
 import signal
 import socket
@@ -14,8 +15,10 @@ import pytest
 
 import cache
 from cache import SyncCache
-from cache.cluster import Node, siblings_config
+from cache.cluster import MapPolicy, Node, StoreConfig, siblings_config
 from cache.errors import ConfigError, JoinRefusedError
+from cache.store.private import network_namespace
+from cache.testing import RecordingStore
 from tests.integration.host.test_servers import is_running
 from tests.integration.host.workers import until
 from tests.integration.hosts.conftest import SECRET, is_settled, names
@@ -178,6 +181,27 @@ def test_the_member_serves_the_redis_port(host):
             assert client.recv(99).startswith(b"-NOAUTH")
 
 
+def test_the_member_follows_the_policies_of_a_later_worker(host):
+    with opened(host.url_with(**{"limits.memory_bytes_max": "64MiB"})) as first:
+        first.start()
+        member = host.member()
+
+        with opened(host.url, maps={"shop": MapPolicy(ttl=500)}) as second:
+            second.set("a", 1)
+
+            assert 400 < first.ttl("a") <= 500
+        assert host.member() == member
+
+
+def test_the_database_of_a_map_runs_in_the_worker(host):
+    database = RecordingStore()
+
+    with opened(host.url, stores={"shop": StoreConfig(store=database, write="behind")}) as shop:
+        shop.set("a", 1)
+
+    assert database.rows == {"a": 1}
+
+
 # -- refusals --------------------------------------------------------------------------------------
 
 
@@ -246,6 +270,31 @@ def test_one_host_and_several_hosts_do_not_run_together(host, start):
 
     assert start(alone)[0].get_many(["a", "b"]) == {}
     assert member_pid(host.folder) is None
+
+
+@pytest.mark.parametrize("had_peers", [False, True])
+def test_a_change_between_one_host_and_several_loses_no_queued_write(host, had_peers):
+    alone = f"cluster://siblings/shop?directory={host.folder}"
+    before, after = (host.url, alone) if had_peers else (alone, host.url)
+    (database := RecordingStore()).is_down = True
+    stores = {"shop": StoreConfig(store=database, write="behind")}
+    with opened(before, stores=stores, leave_timeout=0.2) as shop:
+        shop.set("a", 1)
+
+    with (
+        opened(after) as shop,
+        pytest.raises(ConfigError, match="writes that their database lacks"),
+    ):
+        shop.get("a")
+
+
+def test_a_member_does_not_start_beside_workers_of_an_older_release(host):
+    (folder := host.folder / f"shop.v4{network_namespace()}").mkdir(0o700)
+
+    with (folder / "1.member").open("w") as entry, opened(host.url) as shop:
+        fcntl.flock(entry, fcntl.LOCK_EX)
+        with pytest.raises(ConfigError, match=r"cachegrid 0\.1"):
+            shop.get("a")
 
 
 # -- changes of settings ---------------------------------------------------------------------------
