@@ -194,7 +194,8 @@ class MembershipService:
 
     def listed(self) -> tuple[Address, ...]:
         """Return `peers` and this member's address, or nothing if no address at all has been named."""
-        return (*self.peers(), self.local().address) if self._swim.peers else ()
+        others = (one for one in self.peers() if one not in self._joiner.search.own_addresses)
+        return (*others, self.local().address) if self._swim.peers else ()
 
     def joiners(self) -> dict[MemberId, float]:
         """Return the nodes that have just requested to join, with the instant until which each may."""

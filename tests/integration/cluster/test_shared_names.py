@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 import socket
 import sys
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 import trustme
 
 from cache.cluster import ClusterClient, ClusterConfig, ConsistentConfig, Node, Siblings, TlsConfig
+from cache.cluster.hosting.settings import store_place
 from cache.errors import JoinRefusedError
 from tests.fake_dns import fake_dns
 from tests.integration.hosts.members import with_member
@@ -38,6 +42,27 @@ async def test_a_node_finds_the_other_host_of_its_own_name(named_count: int) -> 
             assert named_count == len(node.members())
             zone["web"] = HOSTS
             await eventually(has_met, within=60.0, what="the merge")
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("advertises_name", [False, True])
+async def test_hosts_that_list_each_other_by_name_grant_locks(
+    count: int, advertises_name: bool
+) -> None:
+    """A name must not pass for a further member, which might be granting locks elsewhere."""
+    port = free_port()
+    peers = (f"a.test:{port}", f"b.test:{port}")
+    config = ClusterConfig.local(peers=peers, partition_count=8, secret="s" * 32)
+
+    with fake_dns(a=HOSTS[:1], b=HOSTS[1:]):
+        async with AsyncExitStack() as nodes:
+            for host, name in zip(HOSTS[:count], peers, strict=False):
+                place = {"bind": f"{host}:{port}", "advertise": name if advertises_name else None}
+                node = await nodes.enter_async_context(Node(config.with_changes(**place)))
+
+            assert () == node.partition_table().rivals
+            async with node.map("shop").lock("payout") as token:
+                assert token > 0
 
 
 async def test_a_client_starts_although_the_first_host_hangs() -> None:
@@ -118,6 +143,7 @@ async def test_a_host_keeps_its_vote_through_a_reload_without_dns(tmp_path: Path
         async with with_member(config) as node:
             await node.consistent.counter("invoice").add(1)
 
+    shutil.rmtree(store_place(config).meeting)  # Its entries would wait for the absent host.
     with fake_dns():
         async with with_member(config) as node:
             assert 2 == await node.consistent.counter("invoice").add(1)
@@ -147,7 +173,9 @@ async def test_hosts_find_each_other_after_a_full_stop_without_dns(
     first = first.with_changes(peers=first.peers[:1], join_timeout=1.0)
     second = second.with_changes(advertise=f"{HOSTS[1]}:{port}")
     with fake_dns(**({"b": HOSTS[1:]} if has_own_name else {})):
-        async with with_member(first) as one, with_member(second) as other:
+        one, other = with_member(first), with_member(second)
+        async with AsyncExitStack() as nodes:
+            await asyncio.gather(*map(nodes.enter_async_context, (one, other)))
             assert one.id in {member.id for member in other.members()}
 
 
