@@ -61,6 +61,15 @@ class NodeFacade(ABC, Generic[G]):
             WeakKeyDictionary()
         )
 
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """The name of the host as a member."""
+
+    @abstractmethod
+    def inspect(self, what: str) -> Any:  # Any: MessagePack values
+        """Return a diagnostic report; see `Node.inspect`."""
+
     def _require_open(self) -> None:
         if self._opening.is_closed:
             raise ClosedError(f"{self!r}: create a new one")

@@ -28,7 +28,10 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
 ]
 
-UVICORN = f"uvicorn --fd {{fd}} --workers {WORKERS} --no-access-log asgi_site:app"
+UVICORN = (
+    f"uvicorn --fd {{fd}} --workers {WORKERS} --no-access-log asgi_site:app"
+    " --timeout-worker-healthcheck 50"  # On a busy machine, the import outlasts the default.
+)
 
 ASGI_SITE = """
 import os, cache
