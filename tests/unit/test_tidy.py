@@ -95,7 +95,6 @@ PURE: Final = (
     "cache.cluster.membership.members",
     "cache.cluster.membership.outputs",
     "cache.cluster.membership.gossip",
-    "cache.cluster.membership.standing",
     "cache.cluster.membership.suspicion",
     "cache.cluster.membership.swim",
     "cache.cluster.monitoring.histogram",

@@ -366,12 +366,12 @@ async def test_a_node_that_began_alone_is_not_ready_while_it_waits(cluster: Test
 
     overview = await alone.run(lambda node: node.observer().overview())
 
-    assert "waits for approval" in str(node._why_unready())
+    assert "waits for approval" in str(node.inspect("status")["unready"])
     assert "waits for approval" in node.inspect("status")["refusal"]
     assert ["act"] == [one["level"] for one in overview["problems"]][:1]
     await approve(cluster, "x")
     await cluster.wait_for_convergence(4)
-    assert (None, None) == (node._why_unready(), node.inspect("status")["refusal"])
+    assert (None, None) == (node.inspect("status")["unready"], node.inspect("status")["refusal"])
 
 
 @pytest.mark.slow

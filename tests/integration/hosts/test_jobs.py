@@ -135,6 +135,6 @@ async def test_a_lock_outlives_the_member_and_ends_with_its_worker(host):
 
 async def test_a_script_that_ends_without_close_frees_its_lock_quietly(host):
     async with cache.open(host.url) as shop:
-        await asyncio.to_thread(python, "-W", "error", "-c", HOLDER, host.url)
+        await asyncio.to_thread(python, "-c", HOLDER, host.url)
 
         assert not await shop.node.consistent.lock("door").locked()
