@@ -337,11 +337,6 @@ class SingleFlight(Generic[V]):
         if flight := self.loading.pop(key, None):
             flight.is_outdated = True
 
-    def outdate_each(self, keys: Iterable[Key]) -> None:
-        """Record a write of each of `keys`."""
-        for key in keys if self.loading else ():
-            self.outdate(key)
-
     def outdate_current(self, key: Key) -> None:
         """Outdate the load of `key` that runs this code. Callers may still join a later load of the key."""
         if (flight := self.detach_current(key)) is not None:

@@ -1,6 +1,6 @@
-"""`Attempt`: the caller's side of a lease to load a key. A cluster and Redis supply only the requests.
+"""`Attempt`: the caller's side of a lease to load a key from Redis. The adapter supplies the requests.
 
-The grantor is the key's owner, or the Redis server. It responds with the value, grants the lease, or keeps
+The grantor is the Redis server. It responds with the value, grants the lease, or keeps
 the caller waiting. The holder renews the lease while its factory runs, and then sends the value.
 
 Invariant: an attempt that leaves its `with` block either knows that it holds no lease, or releases it.
@@ -89,7 +89,7 @@ class Attempt(ABC):
         """Run the factory under the lease, and send its value. A failure to send is the result's `fault`."""
         current_waits().got_lease()
         try:
-            loaded = await self._run_factory(renew_after=RENEW_SECONDS)
+            loaded = await self._run_factory()
         except Exception:
             with suppress(CacheError):
                 await self._check_lease()
@@ -126,18 +126,10 @@ class Attempt(ABC):
             text = f"the lease of a load was not confirmed within {RENEW_SECONDS:g} s"
             raise UnavailableError(text) from None
 
-    async def load_without_lease(self) -> Loaded[Any]:
-        """Run the factory in place of `acquire` and `load`, and send no value. It needs no `with` block.
-
-        Nothing reports writes of the key to this load, so callers share it only while the grantor is silent.
-        A renewal starts at once, and the grantor's rejection outdates the load.
-        """
-        return await self._run_factory(renew_after=0.0)
-
-    async def _run_factory(self, *, renew_after: float) -> Loaded[Any]:
+    async def _run_factory(self) -> Loaded[Any]:
         """Run the factory while renewing the lease. Keep its error for the waiters."""
         async with asyncio.TaskGroup() as group:
-            renewing = group.create_task(self._keep_renewing(renew_after), name="load.renew")
+            renewing = group.create_task(self._keep_renewing(), name="load.renew")
             try:
                 return await load_value(self._factory)
             except BaseException as error:  # noqa: BLE001  # A group would wrap it.
@@ -148,7 +140,8 @@ class Attempt(ABC):
             self._packed_error = pack_error(failure)
         raise failure
 
-    async def _keep_renewing(self, pause: float) -> None:
+    async def _keep_renewing(self) -> None:
+        pause = RENEW_SECONDS
         while True:
             await asyncio.sleep(pause)
             next_at = self._loop.time() + RENEW_SECONDS

@@ -62,7 +62,7 @@ class Host:
             value_bytes_max=config.limits.value_bytes_max,
             on_enter=self._on_enter,
             on_first_run=self._begin_flushing
-            if any(one and one.write for one in config.stores.values())
+            if any(one.write for one in filter(None, config.stores.values()))
             else None,
         )
         self.maps = Maps(self.backend, config)

@@ -51,7 +51,7 @@ class Maps:
         self.config = config
         self.processors = processors or Processors()
         self.databases: dict[str, Database] = {}
-        self.writes_databases = any(one and one.write for one in config.stores.values())
+        self.writes_databases = any(one.write for one in filter(None, config.stores.values()))
         self._home: Home | None = None
         self._is_closing = False
         if any(config.stores.values()):
