@@ -493,11 +493,7 @@ class Cache(ABC, Generic[V]):
 
     async def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
         """Judge a hit of a rate limit, and record it atomically if it is allowed."""
-        from cache.sliding_window import COUNT_HIT, Verdict  # noqa: PLC0415  # Imported on first use.
-
-        if type(self).execute is Cache.execute:
-            raise self._lacks("rate limits")
-        return Verdict(*await self.execute(key, COUNT_HIT, limit, window, cost))
+        raise self._lacks("rate limits")
 
     # -- hooks of the decorator and of namespaces --------------------------------------------
 

@@ -8,9 +8,6 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
 
-COUNT_HIT: Final = "cache.count_hit"
-"""The name of the entry processor that runs `slide` on a key's owner."""
-
 SLOT_COUNT: Final = 100
 """Slots in a window. If the limit is above this number, the hits in one slot share a record."""
 

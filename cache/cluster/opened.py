@@ -394,6 +394,7 @@ class ClusterCache(ConnectedCache[V]):
 
     # -- operations before the map is open -----------------------------------------------------------
 
+    _count_hit = _after_opening(Cache._count_hit)
     _drop_cached = _after_opening(Cache._drop_cached)
     _invalidate_cached = _after_opening(Cache._invalidate_cached)
     _peek = _after_opening(Cache._peek)

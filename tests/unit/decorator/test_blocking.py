@@ -23,6 +23,7 @@ from cache.interface import CacheEntry
 from cache.keys import Key, Ttl
 from cache.waits import Waits
 from tests.contract.conftest import ManualClock
+from tests.integration.host.workers import until
 from tests.unit.decorator.support import UNAVAILABLE, counts
 
 WAIT = 10.0
@@ -158,6 +159,7 @@ def test_a_stale_value_is_given_while_a_thread_reloads(here: World) -> None:
 
     assert [read(), read(), read()] == ["it#1"] * 3
     here.gate.set()
+    until(lambda: here.read_count == 2)  # `close` cancels a reload that has not begun.
     read.close()
 
     assert read() == "it#2"
@@ -172,6 +174,7 @@ def test_a_failing_reload_rests(here: World) -> None:
     here.error = LookupError()
 
     read()
+    until(lambda: here.read_count == 2)
     read.close()
     assert [read(), here.read_count] == ["it#1", 2]
 
