@@ -15,7 +15,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cache.cli.commands import cli
-from cache.cli.inspecting import describe_receipt
 from cache.cli.options import Target
 from cache.cli.outcome import exit_code
 from cache.cluster import GroupInfo, Siblings
@@ -506,25 +505,15 @@ def test_target_comes_from_the_environment(
 
 
 @pytest.mark.parametrize(
-    ("status", "code", "said"),
-    [
-        ({"settled": True}, 0, "ready"),
-        ({"settled": False, "migrating": 3, "orphans": 1}, 1, "migrating=3, orphans=1"),
-        ({"settled": False}, 1, "joining"),
-        ({"settled": True, "refusal": "no quorum"}, 1, "not ready: no quorum"),
-    ],
+    ("why", "code", "said"), [(None, 0, "ready"), ("no quorum", 1, "not ready: no quorum")]
 )
-def test_ready_says_what_is_unfinished(
-    fake: type[FakeClient], status: dict[str, Any], code: int, said: str
-) -> None:
+def test_ready_says_why_not(fake: type[FakeClient], why: str | None, code: int, said: str) -> None:
     """An orchestrator goes on with 0 only."""
-    work = dict.fromkeys(("under_replicated", "migrating", "unsettled", "orphans"), 0)
-    fake.results["status"] = {**work, **status}
+    fake.results["status"] = {"unready": why}
 
-    result = CliRunner().invoke(cli, ["ready"])
+    result = run("ready")
 
-    assert code == result.exit_code
-    assert said in result.output
+    assert (code, f"{said}\n") == (result.exit_code, result.output)
 
 
 @pytest.mark.parametrize(
@@ -538,7 +527,7 @@ def test_ready_says_what_is_unfinished(
 def test_ready_can_wait_until_a_restart_is_safe(
     fake: type[FakeClient], options: str, safe: list[bool], code: int, said: str
 ) -> None:
-    fake.results["status"] = {"settled": True}
+    fake.results["status"] = {"unready": None}
     overviews = [{"restart": {"safe": one, "why": "No majority."}} for one in safe]
 
     with patch("cache.cluster.monitoring.observer.Observer.overview", side_effect=overviews):
@@ -551,23 +540,11 @@ def test_ready_can_wait_until_a_restart_is_safe(
 def test_a_host_without_data_is_ready_only_on_request(
     fake: type[FakeClient], options: list[str], code: int
 ) -> None:
-    fake.results["status"] = {"settled": True, "lacks_data": True}
+    fake.results["status"] = {"unready": None, "lacks_data": True}
 
     result = run("ready", *options)
 
     assert (code, bool(code)) == (result.exit_code, "--no-data" in result.output)
-
-
-@pytest.mark.parametrize("seconds", [0.0, 300.0])
-def test_a_ready_host_warns_if_its_worker_misses_a_dump(
-    fake: type[FakeClient], seconds: float
-) -> None:
-    fake.results["status"] = {"settled": True, "worker_address": "127.0.0.1:7401"}
-
-    with patch("cache.cli.members.Members.inspect", return_value={"missing_dump_seconds": seconds}):
-        result = run("ready")
-
-    assert (0, seconds > 0) == (result.exit_code, "start all hosts" in result.output)
 
 
 def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
@@ -593,7 +570,7 @@ def test_ready_waits_for_a_member_that_is_starting(
     fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     """A rolling restart calls it right after it has started the process."""
-    answers = [error("starting"), {"settled": True}, {"settled": True}]
+    answers = [error("starting"), {"unready": None}, {"unready": None}]
     monkeypatch.setattr(fake, "_answer", Mock(side_effect=answers))
     monkeypatch.setattr("cache.cli.inspecting.READY_INTERVAL", 0.0)
 
@@ -660,7 +637,7 @@ ESCAPED = r"a\x1b]0;title\x07\x9b2J"
     [
         ("pending", {"pending": [{"name": HOSTILE, "address": "a:1", "host": None}]}),
         ("stats", {"status": {"name": HOSTILE}, "stats": {}}),
-        ("ready", {"status": {"refusal": HOSTILE, "settled": True}}),
+        ("ready", {"status": {"unready": HOSTILE}}),
         ("raft info", {"consensus": {"main": GROUP | {"leader": HOSTILE}}}),
         ("set k v", {"set": WrongTypeError(HOSTILE)}),
         ("get k", {"get_many": {"k": HOSTILE}}),
@@ -683,12 +660,3 @@ def test_no_command_prints_past_the_escaping() -> None:
     printing = {one.name for one in files if re.search(r"echo\(|\bprint\(", one.read_text())}
 
     assert {"outcome.py", "entry.py"} == printing
-
-
-def test_a_drain_does_not_report_the_dumped_entries_as_a_part_of_the_keys() -> None:
-    """A dump also holds tombstones, so it can have more entries than the member has keys."""
-    receipt = {"complete": True, "partitions": 3, "keys": 5, "seconds": 0.1, "dumped": 7}
-
-    line = describe_receipt(receipt)
-
-    assert line.endswith("5 keys in 0.10 s; dumped 7 entries, including tombstones")

@@ -8,7 +8,7 @@ import logging
 import math
 import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from unittest.mock import patch
 
@@ -27,7 +27,6 @@ from cache.cluster import (
     Node,
     PeersFile,
 )
-from cache.cluster.dumps.service import Dumps
 
 
 def parsed(arguments: Sequence[str], environment: Mapping[str, str]) -> NodeProcess:
@@ -160,43 +159,6 @@ def test_the_name_of_a_peer_cannot_steer_the_terminal_through_the_log() -> None:
     record = logging.LogRecord("cache.x", 30, "", 0, "member.dead name=%s", ("\x1b[2J",), None)
 
     assert r"member.dead name=\x1b[2J" == TextFormatter().format(record)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("key_count", "code"), [(20, 0), (0, 130)])
-async def test_a_signal_interrupts_the_start_unless_the_node_has_taken_over_entries(
-    tmp_path: Path, key_count: int, code: int
-) -> None:
-    """The old member has migrated everything to the new one, which still loads."""
-    config, entries = ClusterConfig.local(partition_count=8), dict.fromkeys(range(key_count), 1)
-    loading, loaded = asyncio.Event(), asyncio.Event()
-    handlers: dict[int, Callable[[], None]] = {}
-
-    async def bring(_: Dumps) -> None:
-        loading.set()
-        await loaded.wait()
-
-    async with Node(config) as old:
-        await old.map("shop").set_many(entries)
-        config = config.with_changes(dump_dir=str(tmp_path))
-        new = NodeProcess(
-            config.with_changes(peers=(old.address,)), as_json=False, stop_at_eof=False
-        )
-        with (
-            patch.object(Dumps, "_send_found", bring),
-            patch.object(asyncio.get_running_loop(), "add_signal_handler", handlers.__setitem__),
-        ):
-            running = asyncio.ensure_future(new._main())
-            await loading.wait()
-            assert (await old.drain()).complete
-
-            handlers[signal.SIGTERM]()
-            if entries:
-                asyncio.get_running_loop().call_soon(loaded.set)
-            exit_code = await running
-
-    async with Node(config) as after:
-        assert (code, entries) == (exit_code, await after.map("shop").get_many(entries))
 
 
 @pytest.mark.slow

@@ -16,9 +16,10 @@ from unittest.mock import patch
 import pytest
 
 from cache.cluster import ConsistentConfig, LimitsConfig
-from cache.cluster.ids import PROCESS_TAG, Address
-from cache.cluster.monitoring import history, meter, views
+from cache.cluster.ids import Address
+from cache.cluster.monitoring import history, views
 from cache.cluster.monitoring.observer import Observer
+from cache.cluster.monitoring.report_types import STEP, STEPS
 from cache.codec import encode_key
 from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
 from cache.testing import TestCluster, cluster_test, run_cluster
@@ -84,7 +85,7 @@ async def test_figures_of_a_map_add_up_over_the_members(cluster: TestCluster) ->
     assert users["reads"] / users["writes"] == pytest.approx(420 / 90, rel=0.1)
     assert users["memory"] == pytest.approx(2 * 90 * 1250, rel=0.05)
     assert ("users", "61") == (keys["hot"][0]["map"], keys["hot"][0]["key"])
-    await cluster.sleep(2 * meter.STEP)
+    await cluster.sleep(2 * STEP)
     assert any((await look(cluster, "traffic"))["p99"])
     assert any((await look(cluster, "maps"))[0]["trend"])
 
@@ -102,9 +103,9 @@ async def test_the_calls_of_clients_count_as_reads_and_writes(cluster: TestClust
 
     assert users["reads"] == pytest.approx(3 * users["writes"], rel=0.1)
     assert 1 == users["hits"]
-    await cluster.sleep(2 * meter.STEP)
+    await cluster.sleep(2 * STEP)
     (point,) = (await look(cluster, "maps"))[0]["trend"]
-    assert point * 2 * meter.STEP == pytest.approx(90)
+    assert point * 2 * STEP == pytest.approx(90)
 
 
 @cluster_test(
@@ -156,7 +157,7 @@ async def test_a_member_is_slow_only_in_comparison_with_calls_of_the_same_kind(
 
     for one, other in permutations(range(3), 2):
         cluster.link(one, other, latency=0.015 if 2 in (one, other) else 0)
-    await cluster.sleep(3 * meter.STEP)
+    await cluster.sleep(3 * STEP)
     last = node_of(cluster, 2).name
     for key in range(30):
         if last not in (await look(cluster, "explain", "users", str(key)))["copies"]:
@@ -167,13 +168,13 @@ async def test_a_member_is_slow_only_in_comparison_with_calls_of_the_same_kind(
 
 @cluster_test("simulated", size=1)
 async def test_a_meter_runs_only_while_somebody_looks(cluster: TestCluster) -> None:
-    handlers = node_of(cluster, 0)._rpc._handlers
+    handlers = node_of(cluster, 0)._services.server.handlers
     plain = dict(handlers)
 
     await look(cluster, "overview")
     assert plain != handlers
 
-    await cluster.sleep(meter.STEP * (meter.STEPS + 2))
+    await cluster.sleep(STEP * (STEPS + 2))
     assert plain == handlers
 
 
@@ -188,7 +189,6 @@ async def test_a_key_is_explained_by_its_owner(cluster: TestCluster) -> None:
 
         assert holders == {found["owner"], *found["copies"]}
         assert [10, 50] == pytest.approx([found["age"], found["ttl"]], abs=1)
-        assert found["owner"] == found["written_by"]
     assert not (await look(cluster, "explain", "a:b", "8"))["present"]
 
 
@@ -207,7 +207,7 @@ async def test_the_text_of_any_integer_key_finds_that_key_and_no_other(
 async def test_concurrent_readers_get_the_same_trends(cluster: TestCluster) -> None:
     """The page asks for `maps` and `traffic` at once."""
     await look(cluster, "maps")
-    await cluster.sleep(2 * meter.STEP)
+    await cluster.sleep(2 * STEP)
     observer = node_of(cluster, 0).observer()
 
     one, other = await run_on(
@@ -256,7 +256,6 @@ async def test_no_odd_report_breaks_an_answer() -> None:
     """Each endpoint still returns valid JSON, or raises the error that becomes status 503."""
     readers = {
         **dict.fromkeys(("view", "sample", "history"), ("overview", "maps", "groups", "keys")),
-        "dropped": ("events",),
         "trends": ("maps", "traffic"),
         "table": ("partitions",),
         "explain": ("explain",),
@@ -272,7 +271,6 @@ async def test_no_odd_report_breaks_an_answer() -> None:
             await cluster.sleep(1)
         cluster.heal()
         await cluster.wait_for_convergence()
-        dropped = [one for index in (0, 1) for one in node_of(cluster, index).inspect("dropped")]
         await cluster.kill(1)
         await cluster.wait_for_convergence()
         await cluster.member(0).map("m").get_many(range(40))
@@ -280,7 +278,6 @@ async def test_no_odd_report_breaks_an_answer() -> None:
         for topic in (*readers, "metrics"):
             what = f"explain:m:{encode_key('k').hex()}" if topic == "explain" else topic
             reports[topic] = await run_on(cluster, 0, partial(node_of(cluster, 0).inspect, what))
-        reports["dropped"] = dropped
 
     await asyncio.to_thread(run_cluster, record, world="simulated", size=2, partition_count=2)
     assert all(reports.values())
@@ -336,16 +333,6 @@ async def test_no_restart_is_advised_without_the_history(cluster: TestCluster) -
         overview = await look(cluster, "overview", at=1)
 
     assert ("suspect", False) == (overview["members"][0]["state"], overview["restart"]["safe"])
-
-
-@cluster_test("simulated", size=1, partition_count=16)
-async def test_a_report_needs_no_process_id_and_may_have_later_fields(cluster: TestCluster) -> None:
-    reports = {what: node_of(cluster, 0).inspect(what) for what in ("view", "sample", "history")}
-    reports["sample"]["later"] = reports["sample"].pop("pid")
-
-    picture = await replaying(reports).picture()
-
-    assert ({}, 1) == (picture.unreadable, len(picture.samples))
 
 
 @cluster_test("simulated", size=2, partition_count=16)
@@ -473,7 +460,7 @@ async def test_lost_partitions_are_the_worst_problem(cluster: TestCluster) -> No
     assert ("act", "The others have taken over.") == (worst["level"], next_one["detail"])
     assert owned == (await look(cluster, "partitions"))["lost"]
     (death,) = (one for one in await look(cluster, "events") if one["kind"] == "died")
-    assert f"{len(owned)} partitions had no other copy" in death["then"]
+    assert "Some partitions had no other copy" in death["then"]
 
 
 @cluster_test("simulated")
@@ -573,60 +560,6 @@ async def test_no_restart_that_would_break_the_member_quorum(cluster: TestCluste
     assert (False, True) == (restart["safe"], "member_quorum" in restart["why"])
 
 
-@pytest.mark.parametrize("differs", ["host", "hostname"])
-@pytest.mark.parametrize("quorum", ["member_quorum", "write_quorum"])
-def test_a_restart_is_judged_for_all_workers_of_a_host(quorum: str, differs: str) -> None:
-    """The restart of an application stops all its workers on one machine or in one container."""
-
-    def place(number: int, pid: int) -> dict[str, Any]:
-        names = {"host": "same", "hostname": "same", differs: f"h{number}"}
-        return {"host": names["host"], "tags": {PROCESS_TAG: f"{pid}@{names['hostname']}"}}
-
-    async def scenario(cluster: TestCluster) -> None:
-        async def advice() -> Any:
-            await cluster.sleep(5)
-            return (await look(cluster, "overview"))["restart"]
-
-        await cluster.add_member(**place(1, pid=4))
-        restart = await advice()
-        assert restart["safe"], "the workers of a single host are replaced one by one"
-
-        await cluster.add_member(**place(2, pid=1))
-        await cluster.add_member(**place(2, pid=2))
-        restart = await advice()
-        assert (False, True) == (restart["safe"], quorum in restart["why"])
-
-        await cluster.add_member(**place(3, pid=1))
-        assert (await advice())["safe"]
-
-    config: dict[str, Any] = {quorum: 3, **place(1, pid=1)}
-    run_cluster(scenario, partition_count=16, replica_count=3, **config)
-
-
-@cluster_test("simulated", size=0, partition_count=16, host="h1", tags={PROCESS_TAG: "1@h1"})
-async def test_no_restart_of_a_host_that_reaches_no_other(cluster: TestCluster) -> None:
-    await cluster.add_member(peers=("10.9.9.9:7400",))
-    await cluster.add_member()
-    await cluster.wait_for_convergence()
-    await cluster.sleep(5)
-
-    restart = (await look(cluster, "overview"))["restart"]
-
-    assert (False, "Nobody could take over its data.") == (restart["safe"], restart["why"])
-
-
-@cluster_test("simulated", size=2, partition_count=16, host="h1", tags={PROCESS_TAG: "1@h1"})
-async def test_no_restart_of_a_host_that_has_most_voters(cluster: TestCluster) -> None:
-    await cluster.add_member(host="h2", tags={PROCESS_TAG: "1@h2"})
-    await run_on(cluster, 0, lambda: node_of(cluster, 0).consistent.counter("n").add(1))
-    await cluster.wait_for_voters(3)
-    await cluster.sleep(5)
-
-    why = (await look(cluster, "overview"))["restart"]["why"]
-
-    assert "With one host fewer, the group main would have no majority." == why
-
-
 @cluster_test("simulated", size=2, partition_count=16, member_quorum=2)
 async def test_the_status_says_that_the_member_quorum_is_missing(cluster: TestCluster) -> None:
     """Nothing is left to copy, so `cache ready` cannot go by `settled`."""
@@ -698,192 +631,57 @@ async def test_a_map_name_that_cannot_be_sent_is_refused_and_spoils_no_report(
     assert [] == (await look(cluster, "overview"))["problems"]
 
 
-@cluster_test("simulated", size=4)
-async def test_losses_of_a_split_forbid_a_restart_and_end_when_it_heals(
-    cluster: TestCluster,
-) -> None:
-    for sides in (([0, 1], [2, 3]), ([0], [1, 2, 3])):
-        cluster.partition(*sides)
-        await cluster.sleep(30)
-        overview = await look(cluster, "overview")
-        assert (True, False) == (overview["copies"]["lost"] > 0, overview["restart"]["safe"])
-
-        cluster.heal()
-        await cluster.wait_for_convergence()
-        assert [] == (await look(cluster, "overview"))["problems"]
-
-
-@pytest.mark.parametrize("seed", [2, 3, 4])
-def test_a_member_that_returns_does_not_hide_the_loss_of_another_s_partitions(seed: int) -> None:
-    """With these seeds, the next coordinator gives up the partitions of both in one table."""
-
+def test_a_healed_split_counts_the_keys_that_it_dropped(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: TestCluster) -> None:
-        owned = node_of(cluster, 0).partition_table().owned_by(node_of(cluster, 0).id)
-        cluster.partition([1, 2], [0], [3])
+        cluster.partition([0], [1])
         await cluster.sleep(30)
-        await cluster.kill(0)
+        for member in cluster.members:
+            await member.map("m").set_many(dict.fromkeys([*range(20), member.name], 1))
 
         cluster.heal()
         await cluster.wait_for_convergence()
 
-        assert owned == (await look(cluster, "partitions", at=1))["lost"]
-        (death,) = (one for one in await look(cluster, "events", at=1) if one["title"] == "m0 died")
-        assert f"{len(owned)} partitions had no other copy" in death["then"]
-
-    run_cluster(scenario, world="simulated", size=4, seed=seed, partition_count=16, replica_count=1)
-
-
-@pytest.mark.parametrize("cut", [1, 2, 3])
-def test_the_other_side_s_losses_are_no_problem_after_a_merge(
-    caplog: pytest.LogCaptureFixture, cut: int
-) -> None:
-    async def scenario(cluster: TestCluster) -> None:
-        def counts() -> list[float]:
-            return [node_of(cluster, n).stats().readings["partitions.lost"] for n in range(5)]
-
-        cluster.partition(list(range(cut)), list(range(cut, 5)))
-        await cluster.sleep(30)
-        during = counts()
-        assert "partitions.lost" in caplog.text
-        caplog.clear()
-
-        cluster.heal()
-        await cluster.wait_for_convergence()
-
-        assert 0 == (await look(cluster, "overview"))["copies"]["lost"]
-        assert (during, False) == (counts(), "partitions.lost" in caplog.text)
-
-    run_cluster(scenario, world="simulated", size=5)
-
-
-@pytest.mark.parametrize("seed", [2, 6, 19])
-def test_no_loss_stays_in_the_history_after_a_short_split(seed: int) -> None:
-    """With these seeds, the first member adopts two tables in a row that do not list it."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        cluster.partition([0, 1], [2, 3])
-        while any(len(node_of(cluster, n).members()) != 2 for n in (0, 3)):
-            await cluster.sleep(0.05)
-
-        cluster.heal()
-        await cluster.sleep(5)
-        await cluster.wait_for_convergence()
-
-        assert 0 == (await look(cluster, "overview"))["copies"]["lost"]
-
-    run_cluster(scenario, world="simulated", size=4, seed=seed, partition_count=16)
-
-
-@pytest.mark.parametrize("later", [0, 3])
-def test_a_healed_split_lists_the_writes_that_it_dropped(
-    caplog: pytest.LogCaptureFixture, later: int
-) -> None:
-    """Keys that only one side wrote during the split are not listed."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.member(0).map("m").set_many({f"old{n}": 0 for n in range(20)})
-        await cluster.sleep(5)
-        cluster.partition([0, 1], [2, 3])
-        await cluster.sleep(30)
-        both = {f"both{n}": 1 for n in range(20)}
-        await cluster.member(3 - later).map("m").set_many(both)
-        await cluster.sleep(1)
-        await cluster.member(later).map("m").set_many(both | {f"old{n}": 2 for n in range(20)})
-        cluster.heal()
-        await cluster.wait_for_convergence()
-
-        for index in (0, 3):
-            overview = await look(cluster, "overview", at=index)
-            assert ["A split healed, and dropped 20 older writes."] == [
-                one["title"] for one in overview["problems"]
-            ]
-        event = next(one for one in await look(cluster, "events") if one["kind"] == "healed")
-        assert set(both) == {write["key"] for write in event["dropped"]}
-        assert all(write["lost_at"] < write["kept_at"] for write in event["dropped"])
+        (problem,) = (await look(cluster, "overview"))["problems"]
+        assert "A split healed, and dropped 20 keys." == problem["title"]
+        titles = [one["title"] for one in await look(cluster, "events")]
+        assert ["A split healed: m1 is back", "m1 was cut off"] == titles[:2]
         assert any("cluster.split_healed" in one for one in warnings(caplog))
-        assert not any("both1" in one for one in warnings(caplog))
+        assert 1 == (await cluster.member(0).inspect("stats"))["partitions.forks_merged"]
 
-    run_cluster(scenario, size=4)
-
-
-@cluster_test("simulated", size=2, partition_count=16)
-async def test_a_full_list_of_dropped_writes_is_not_given_as_their_number(
-    cluster: TestCluster,
-) -> None:
-    cluster.partition([0], [1])
-    await cluster.sleep(30)
-    for member in cluster.members:
-        await member.map("m").set_many(dict.fromkeys(range(500), 1))
-        await cluster.sleep(1)
-
-    cluster.heal()
-    await cluster.wait_for_convergence()
-
-    (problem,) = (await look(cluster, "overview"))["problems"]
-    assert "dropped at least" in problem["title"]
-
-
-def test_dropped_writes_are_listed_once_whoever_held_them_and_in_every_split() -> None:
-    """With six members, the merged table omits holders, which then offer their entries to the owner."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        for number, sides in enumerate((([0, 1, 2], [3, 4, 5]), ([0, 2, 4], [1, 3, 5]))):
-            both, old = ({f"{name}{number}-{n}": 1 for n in range(60)} for name in ("both", "old"))
-            await cluster.member(0).map("m").set_many(old)
-            await cluster.sleep(5)
-            cluster.partition(*sides)
-            await cluster.sleep(30)
-            await cluster.member(sides[0][0]).map("m").set_many(both)
-            await cluster.sleep(1)
-            await cluster.member(sides[1][0]).map("m").set_many(both | old)
-            cluster.heal()
-            await cluster.wait_for_convergence()
-
-            event = next(one for one in await look(cluster, "events") if one["kind"] == "healed")
-            assert sorted(both) == sorted(write["key"] for write in event["dropped"])
-
-    run_cluster(scenario, world="simulated", size=6, partition_count=32, seed=0)
+    run_cluster(scenario, size=2, partition_count=16)
 
 
 @cluster_test("simulated", partition_count=16)
-async def test_a_leaving_member_reports_its_own_metrics_or_is_unavailable(
-    cluster: TestCluster,
-) -> None:
-    """A member still answers for a moment after it has left its own list of members."""
-    node = node_of(cluster, 1)
-
-    async def scrape_while_leaving() -> None:
-        observer = node.observer()
-        await observer.overview()  # It now knows other members that could answer.
-        draining = asyncio.create_task(node.drain())
-        while not draining.done():
-            with suppress(UnavailableError):
-                await observer.metrics("127.0.0.1:0")
-                assert node.address == observer.seed
-            await asyncio.wait([draining], timeout=0.001)
-
-    await run_on(cluster, 1, scrape_while_leaving)
-
-
-@cluster_test("simulated", partition_count=16, member_quorum=2)
-async def test_no_repair_is_promised_below_the_member_quorum(cluster: TestCluster) -> None:
-    await cluster.kill(1)
-    await cluster.kill(2)
+async def test_a_minority_says_that_it_serves_nothing(cluster: TestCluster) -> None:
+    cluster.isolate(0)
     await cluster.sleep(30)
 
-    overview, (latest, *_) = await look(cluster, "overview"), await look(cluster, "events")
-    unheld = (await look(cluster, "partitions"))["holders"].count([])
+    overview, readings = await look(cluster, "overview"), await cluster.member(0).inspect("stats")
 
     assert ["act", "look"] == [one["level"] for one in overview["problems"]]
-    assert "nothing is lost" not in overview["problems"][1]["title"]
-    assert f"{unheld} partitions have no live copy" in overview["problems"][1]["detail"]
-    assert overview["copies"]["seconds_left"] is None
-    assert ["Nobody takes over while the cluster is below its member_quorum"] == latest["then"]
+    assert "out of reach" in overview["problems"][0]["detail"]
+    assert (False, False) == (overview["copies"]["can_repair"], overview["restart"]["safe"])
+    assert (0, 1) == (readings["partitions.serving"], readings["partitions.refusals"])
+    assert "out of reach" in (await cluster.member(0).inspect("status"))["unready"]
+    assert (await cluster.member(1).inspect("status"))["unready"] is None
 
-    await cluster.sleep(views.RECENT)
 
-    problems = (await look(cluster, "overview"))["problems"]
-    assert "wait" not in [one["level"] for one in problems]
+@cluster_test("simulated", partition_count=16)
+async def test_the_readings_follow_a_backup_that_stalls(cluster: TestCluster) -> None:
+    users = cluster.member(0).map("users")
+    await users.set_many(dict.fromkeys(range(99), 1))
+    before = await cluster.member(0).inspect("stats")
+
+    await cluster.pause(2)
+    await users.set_many(dict.fromkeys(range(99), 2))
+    await cluster.sleep(30)
+    after = await cluster.member(0).inspect("stats")
+    await cluster.resume(2)
+
+    risen = {name for name, value in after.items() if value > before.get(name, 0)}
+    assert {"partitions.tables_adopted", "router.retries", "repair.keys_sent"} <= risen
+    assert {"repair.copies_completed", "replication.overdue"} <= risen
+    assert (0, 0) == (after["partitions.lost"], after["partitions.under_replicated"])
 
 
 @pytest.mark.parametrize("stop", ["kill", "remove_member"])
@@ -913,27 +711,3 @@ def test_no_repair_is_promised_while_no_member_holds_data(stop: str) -> None:
         ]
 
     run_cluster(scenario, world="simulated", size=2, partition_count=16)
-
-
-@cluster_test("simulated")
-async def test_many_maps_share_one_budget_of_size_samples_and_are_counted_rarely(
-    cluster: TestCluster,
-) -> None:
-    """A sample runs on the member's event loop, once a second while a page is open."""
-    node = node_of(cluster, 0)
-    for number in range(40):
-        fill = partial(node.map(f"m{number}").set_many, dict.fromkeys(range(100), 1))
-        await run_on(cluster, 0, fill)
-
-    with (
-        patch.object(meter, "SIZE_SAMPLES", 160),
-        patch.object(meter, "VISITS_PER_SECOND", 40),
-        patch.object(meter, "_memory", wraps=meter._memory) as estimate,
-    ):
-        totals = node._services.monitoring.meter.totals
-        assert totals() == totals()
-        assert [4] * 40 == [len(call.args[1]) for call in estimate.call_args_list]
-
-        await cluster.sleep(2 * meter.STEP + 1)
-        totals()
-        assert 80 == estimate.call_count

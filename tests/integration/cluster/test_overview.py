@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
-from cache.cluster import MapStore, StoreConfig
+from cache.cluster import LimitsConfig, MapStore, StoreConfig
 from cache.cluster.monitoring import views
-from cache.errors import CacheError
+from cache.errors import CacheError, OverloadedError
 from cache.keys import Key
 from cache.testing import TestCluster, cluster_test, run_cluster
 from tests.integration.inside import node_of, run_on
@@ -134,23 +133,19 @@ async def test_following_the_remedy_replaces_a_lost_group(cluster: TestCluster) 
     assert "No consistent locks" not in str((await overview_at(cluster))["problems"])
 
 
-@cluster_test("simulated", partition_count=4)
-async def test_a_wrong_clock_is_a_problem(cluster: TestCluster) -> None:
-    cluster.clock(2, jump=3600)
-    await cluster.sleep(20)
+@cluster_test("simulated", size=1, partition_count=4, limits=LimitsConfig(memory_bytes_max=2**20))
+async def test_full_memory_is_a_problem(cluster: TestCluster) -> None:
+    """Messages of reliable topics are never evicted."""
 
-    assert "The clock of m2 is wrong." == (await problem_at(cluster, "clock"))["title"]
+    async def fill() -> None:
+        topic = node_of(cluster, 0).topic("orders", reliable=True)
+        for _ in range(200):
+            await topic.publish(b"x" * 10_000)
 
+    with pytest.raises(OverloadedError):
+        await run_on(cluster, 0, fill)
 
-@cluster_test("simulated", partition_count=4)
-async def test_full_memory_is_a_problem_and_forbids_a_restart(cluster: TestCluster) -> None:
-    await cluster.sleep(2)
-    budget = node_of(cluster, 1)._services.replication.budget
-
-    with patch.object(budget, "full_bytes", -1):
-        assert await failures(cluster, 0, locks=False)
-        assert "act" == (await problem_at(cluster, "memory of m1"))["level"]
-        assert not (await overview_at(cluster))["restart"]["safe"]
+    assert "act" == (await problem_at(cluster, "memory of m0"))["level"]
 
 
 @cluster_test("simulated", size=2, partition_count=4, write_quorum=2)
@@ -180,8 +175,7 @@ class Database(MapStore):
         return None
 
 
-@pytest.mark.parametrize("write", ["through", "behind"])
-def test_a_store_is_a_problem_while_it_fails(write: str) -> None:
+def test_a_store_is_a_problem_while_it_fails() -> None:
     database = Database()
 
     async def scenario(cluster: TestCluster) -> None:
@@ -192,8 +186,7 @@ def test_a_store_is_a_problem_while_it_fails(write: str) -> None:
         await cluster.sleep(20)
         await users.get("absent")
         assert "users" in (await problem_at(cluster, "store of"))["title"]
-        if write == "behind":
-            assert "act" == (await problem_at(cluster, "queue of"))["level"]
+        assert "act" == (await problem_at(cluster, "queue of"))["level"]
 
         database.is_down = False
         await cluster.sleep(60)
@@ -201,5 +194,5 @@ def test_a_store_is_a_problem_while_it_fails(write: str) -> None:
         await cluster.sleep(5)
         assert ["note"] == [one["level"] for one in (await overview_at(cluster))["problems"]]
 
-    stores = {"users": StoreConfig(store=database, write=write, queue_max=2, batch_max=2)}
+    stores = {"users": StoreConfig(store=database, write="behind", queue_max=2, batch_max=2)}
     run_cluster(scenario, size=1, partition_count=4, stores=stores)

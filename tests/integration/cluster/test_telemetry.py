@@ -93,8 +93,8 @@ async def test_a_write_is_one_trace_from_the_caller_to_the_backup(observed: Obse
         await observed.users.set(observed.key, "private")
 
     assert [
-        *("app request", "client cache.set", "client cache/Set"),
-        *("b cache/Set", "b cache/Replicate", "a cache/Replicate"),
+        *("app request", "client cache.set", "client cache/Run"),
+        *("b cache/Run", "b cache/Replicate", "a cache/Replicate"),
     ] == observed.path_to("cache/Replicate", "a")
     assert 2 == observed.points("cache.operation.duration")["client"].count
 
@@ -136,7 +136,7 @@ async def test_a_bad_envelope_is_rejected(observed: Observed) -> None:
 
     for inner in (b"\xc1", encode_message(Traced("", b""))):
         with pytest.raises(CacheError, match=r"not a request|not served"):
-            await observed.client._rpc.call(
+            await observed.client.backend.request(
                 observed.nodes[1].address, Traced("?", inner), timeout=9
             )
 

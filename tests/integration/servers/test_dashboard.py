@@ -21,6 +21,7 @@ from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.cluster.credentials import user_token
 from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.reports import Monitoring
+from cache.cluster.ports import Ports
 from cache.durable import App, TaskFailedError, Tick, signal
 from cache.durable.board import Board
 from cache.errors import (
@@ -47,6 +48,10 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
     nodes = [member.node for member in cluster.members]
     await nodes[0].map("sessions").set_many({f"s:{n}": "x" * 400 for n in range(2000)})
     await nodes[0].map("users").set(HOSTILE, 1)
+
+    async def is_split() -> bool:
+        return all(len(node.partition_table().present) == 2 for node in nodes)
+
     async with browser() as page:
         await page.open(f"http://{nodes[0].http_address}/#token={user_token()}")
         await page.shows(WHO, "All 4")
@@ -63,16 +68,13 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
 
         cluster.partition([0, 1], [2, 3])
         await page.shows(WHO, "2 of 4 are here")
-        await cluster.eventually(
-            lambda: _sees(nodes[3], 2), within=30, what="the other side's view"
-        )
+        await cluster.eventually(is_split, within=30, what="two tables")
         for node in (nodes[3], nodes[0]):
             await node.map("carts").set("cart:7", node.name)
         await page.photograph("split")
         cluster.heal()
-        await page.shows(FIRST, "dropped 1 older write")
-        await page.click(f"{FIRST} a")
-        await page.shows("#log", "cart:7", "overruled by")
+        await page.shows(FIRST, "dropped 1 key")
+        await page.shows("#log", "A split healed")
         await cluster.wait_for_convergence()
         await page.photograph("healed")
         await page.evaluate("scrollTo(0, 0)")
@@ -90,10 +92,6 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
         await cluster.kill(0)
         await page.shows(FIRST, "Not known")
         assert "Yes" not in await page.text("#ask")
-
-
-async def _sees(node: Node, count: int) -> bool:
-    return count == len(node.members())
 
 
 def declare(app: App, broken: list[bool]) -> Any:
@@ -325,7 +323,7 @@ async def test_an_odd_request_to_join_does_not_break_the_page_on_work() -> None:
 async def test_the_page_says_that_it_cannot_list_the_requests_to_join(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Node, "pending", AsyncMock(side_effect=NoQuorumError("no majority")))
+    monkeypatch.setattr(Ports, "_review", AsyncMock(side_effect=NoQuorumError("no majority")))
     view = Monitoring._view
     monkeypatch.setattr(Monitoring, "_view", lambda self: {**view(self), "admit": "ask"})
     async with Node(config_with(http_bind="127.0.0.1:0")) as node, browser() as page:

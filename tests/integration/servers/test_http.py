@@ -9,7 +9,6 @@ import re
 import sys
 from contextlib import AsyncExitStack, suppress
 from functools import partial
-from pathlib import Path
 from subprocess import PIPE, check_output
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -18,11 +17,12 @@ import aiohttp
 import pytest
 
 import cache
-from cache.cluster import ClusterConfig, Node, PeersFunction, Siblings, siblings_config
+from cache.cluster import ClusterConfig, Node
 from cache.cluster.credentials import user_token
-from cache.cluster.ids import PROCESS_TAG, Address, parse_address
+from cache.cluster.ids import Address, parse_address
+from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
-from cache.cluster.replication.copying import Copier
+from cache.cluster.replication.feed import Feed
 from cache.errors import ConfigError, NoQuorumError
 from tests.integration.http_client import fetch, free_address
 from tests.integration.waiting import eventually
@@ -89,65 +89,45 @@ async def test_a_member_below_its_write_quorum_stays_ready_and_serves_reads() ->
 async def test_a_member_below_its_quorum_lives_but_is_not_ready() -> None:
     async with node_with(member_quorum=2, leave_timeout=0.1) as node:
         answer = await fetch(node.http_address, "/readyz")
-        assert (503, True) == (answer.status, "1 of 2" in answer.text)
+        assert (503, True) == (answer.status, "1 of the 2" in answer.text)
         assert 200 == (await fetch(node.http_address, "/livez")).status
 
         async with node_with(member_quorum=2, leave_timeout=0.1, peers=(node.address,)):
             await status_becomes(node.http_address, "/readyz", 200)
 
 
-@pytest.mark.parametrize("is_alone_at_first", [False, True])
-async def test_a_new_member_is_ready_once_the_partitions_have_moved(
-    *, is_alone_at_first: bool
-) -> None:
+async def test_a_new_member_is_ready_once_no_partition_lacks_a_replica() -> None:
     """A rollout would otherwise stop all old members before the new ones have their entries."""
-    may_copy, send, peers = asyncio.Event(), Copier.send, list[str]()
+    async with node_with() as old, AsyncExitStack() as stack:
+        await old.map("users").set("ada", 1)
+        with patch.object(Feed, "_copy"):
+            new = await stack.enter_async_context(node_with(peers=(old.address,)))
+            answer = await fetch(new.http_address, "/readyz")
+            old_status = (await fetch(old.http_address, "/readyz")).status
 
-    async def send_later(*args: Any) -> None:  # Any: passed on
-        await may_copy.wait()
-        await send(*args)
-
-    async def find() -> list[str]:
-        return peers
-
-    async def is_moving(node: Node) -> bool:
-        return any(row.joining for row in node.partition_table().rows)
-
-    with patch.object(Copier, "send", send_later):
-        async with node_with(host="a") as old:
-            await old.map("users").set("ada", 1)
-            peers += [] if is_alone_at_first else [old.address]
-            async with node_with(host="b", discovery=PeersFunction(find), min_members=2) as new:
-                peers[:] = [old.address]
-                await eventually(partial(is_moving, new), within=60, what="a migration")
-                answer = await fetch(new.http_address, "/readyz")
-                old_status = (await fetch(old.http_address, "/readyz")).status
-                may_copy.set()
-
-                assert (200, 503, True) == (old_status, answer.status, "moving" in answer.text)
-                await status_becomes(new.http_address, "/readyz", 200)
+        assert (200, 503, True) == (old_status, answer.status, "lack a replica" in answer.text)
+        await old.map("users").set("ada", 2)
+        await status_becomes(new.http_address, "/readyz", 200)
 
 
-@pytest.fixture
-def siblings_are_members(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let siblings run a member each, as they do with `peers`."""
-    monkeypatch.setattr(Siblings, "shares_a_store", False)
+async def test_the_probes_respond_while_the_member_joins() -> None:
+    address, may_go_on = free_address(), asyncio.Event()
+    node = node_with(http_bind=address)
 
+    async def join(membership: MembershipService, join=MembershipService.join) -> object:
+        await may_go_on.wait()
+        return await join(membership)
 
-@pytest.mark.parametrize(("hostname", "status"), [("old", 200), ("new", 503)])
-@pytest.mark.usefixtures("siblings_are_members")
-async def test_only_a_worker_of_the_same_pod_is_ready_while_partitions_move(
-    tmp_path: Path, hostname: str, status: int
-) -> None:
-    def worker(name: str) -> Node:
-        siblings, tags = Siblings("shop", directory=str(tmp_path)), {PROCESS_TAG: f"1@{name}"}
-        return node_with(discovery=siblings, tags=tags, leave_timeout=0.1)
+    with patch.object(MembershipService, "join", join):
+        starting = asyncio.ensure_future(node.start())
+        await status_becomes(address, "/livez", 200)
+        answers = [await fetch(address, path) for path in ("/readyz", "/metrics")]
+        may_go_on.set()
+        await starting
+    await node.close()
 
-    with patch.object(Copier, "send", lambda *_: asyncio.Event().wait()):
-        async with worker("old") as old:
-            await old.map("users").set("ada", 1)
-            async with worker(hostname) as new:
-                assert status == (await fetch(new.http_address, "/readyz")).status
+    assert [503, 200] == [one.status for one in answers]
+    assert "starting" in answers[0].text
 
 
 async def test_a_member_that_expects_others_is_ready_once_it_has_met_them() -> None:
@@ -180,33 +160,16 @@ async def test_a_survivor_is_ready_although_nobody_probed_it_before_the_crash() 
 
 
 async def test_a_leaving_member_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen = []
     async with node_with() as node:
-        leaving, seen = node._services.leaving, []
-        hand_over = leaving.hand_over
 
-        async def probe_first() -> Any:  # Any: the receipt
-            seen.extend([(await fetch(node.http_address, p)).status for p in ("/livez", "/readyz")])
-            return await hand_over()
+        async def probe() -> None:
+            for path in ("/livez", "/readyz", "/metrics"):
+                seen.append((await fetch(node.http_address, path)).status)
 
-        monkeypatch.setattr(leaving, "hand_over", probe_first)
+        monkeypatch.setattr(node._services.ports, "finish", probe)
 
-    assert [200, 503] == seen
-
-
-@pytest.mark.usefixtures("siblings_are_members")
-async def test_siblings_share_the_port_and_report_together(tmp_path: Path) -> None:
-    address = free_address()
-    config = siblings_config("d1", discovery=Siblings("d1", tmp_path), http_bind=address)
-    async with Node(config) as first, Node(config) as second:
-        await second.map("users").get("nobody")
-
-        text = (await fetch(address, "/metrics")).text
-        assert (address, None) == (first.http_address, second.http_address)
-        assert f'cache_map_misses_total{{member="{second.name}",map="users"}} 1' in text
-        assert f'cache_member_count{{member="{first.name}"}}' in text
-
-        await first.abort()
-        await status_becomes(address, "/readyz", 200)
+    assert [200, 503, 200] == seen
 
 
 async def test_members_with_ports_of_their_own_report_only_themselves() -> None:

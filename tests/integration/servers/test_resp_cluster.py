@@ -7,7 +7,6 @@ import json
 import socket
 import sys
 from contextlib import suppress
-from unittest.mock import patch
 
 import pytest
 
@@ -58,23 +57,6 @@ async def test_increments_through_all_members_are_each_counted_once(cluster: Tes
     seen = [int(reply[1:]) for task in counting for reply in task.result()]
     assert sorted(seen) == list(range(1, 3001))
     assert await joined[0].map("resp:0").get("n") == 3000
-
-
-@cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
-async def test_flushall_empties_every_database_although_a_dump_is_missing(
-    cluster: TestCluster,
-) -> None:
-    member = cluster.member(0)
-    databases = [member.map(f"resp:{number}") for number in (0, 5)]
-    for database in databases:
-        await database.set("k", b"v")
-
-    with patch.object(member.node._services.replication.guarded, "partitions", {0}):
-        async with RawClient(address_of(cluster, 0)) as client:
-            reply = await client.ask(b"FLUSHALL")
-
-    assert b"dump of a host that has not started" in reply
-    assert [None, None] == [await database.get("k") for database in databases]
 
 
 @cluster_test("sockets", size=3, resp_bind="127.0.0.1:0")
@@ -131,14 +113,14 @@ async def test_a_late_command_does_not_discard_the_replies_in_the_socket(
 ) -> None:
     """A closed socket responds to further bytes with a reset, and discards its unsent bytes."""
     node, loop, value = cluster.member(0).node, asyncio.get_running_loop(), b"x" * 200_000
-    assert node._services.resp is not None
+    assert node._services.ports._resp is not None
     with socket.socket() as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16_384)
         client.setblocking(False)
         await loop.sock_connect(client, parse_address(address_of(cluster, 0)))
         await loop.sock_sendall(client, encode(b"ECHO", value))
         received = await loop.sock_recv(client, 1)
-        [connection] = node._services.resp._connections
+        [connection] = node._services.ports._resp._connections
 
         connection.stop_starting_commands()
         await loop.sock_sendall(client, encode(b"PING"))
@@ -154,7 +136,7 @@ async def test_a_leave_keeps_the_replies_in_the_socket_of_an_idle_client(
     cluster: TestCluster,
 ) -> None:
     """No command runs when the member leaves, and the client sends its next one before it has read all."""
-    server, loop = cluster.member(0).node._services.resp, asyncio.get_running_loop()
+    server, loop = cluster.member(0).node._services.ports._resp, asyncio.get_running_loop()
     value = b"x" * 200_000
     assert server is not None
 

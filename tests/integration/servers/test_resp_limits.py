@@ -221,13 +221,12 @@ async def test_a_closed_node_lets_go_of_its_clients_and_its_port(cluster: TestCl
     """Clients see the end of their streams; the port is free at once."""
     node = cluster.member(0).node
     idle, listening = await open_clients(node, 2)
-    assert node.resp_address is not None
+    host, port = parse_address(node.resp_address)
     await listening.ask(b"SUBSCRIBE", b"news")
 
     await cluster.remove_member(0)
 
     assert [await idle.end(), await listening.end()] == [b"", b""]
-    host, port = parse_address(node.resp_address)
     server = await asyncio.start_server(lambda reader, writer: None, host, port)
     server.close()
     close([idle, listening])
@@ -330,7 +329,7 @@ async def test_the_server_finishes_right_after_it_has_rejected_a_client(
 ) -> None:
     """A rejected connection stays registered for one iteration of the event loop, and has no client."""
     node = cluster.member(0).node
-    server = node._services.resp
+    server = node._services.ports._resp
     assert server is not None
     [first] = await open_clients(node, 1)
     await first.ask(b"PING")

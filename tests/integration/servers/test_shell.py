@@ -7,18 +7,19 @@ import json
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
 
+from cache import open as open_cache
 from cache.cli.commands import cli
-from cache.cli.options import Target
-from cache.cluster import ClusterConfig, Node, Siblings, siblings_config
-from cache.cluster.monitoring.meter import MAPS_MAX
+from cache.cluster import ClusterConfig, Node
 from cache.cluster.opened import ClusterCache
 from cache.errors import OperationTimeoutError, UnavailableError
+from tests.integration.hosts.members import end_members
 from tests.integration.waiting import eventually
+from tests.ports import host_address
 
 HOT = "hot\x1b[2J" + "x" * 200
 
@@ -36,57 +37,60 @@ async def settled(*nodes: Node) -> None:
 
 
 @pytest.fixture
-async def shop(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[tuple[Node, Node, tuple[str, ...]]]:
-    """Two siblings that are members, as with `peers`."""
-    monkeypatch.setattr(Siblings, "shares_a_store", False)
-    config = siblings_config("shop", discovery=Siblings("shop", str(tmp_path)), partition_count=16)
-    async with Node(config) as one, Node(config) as other:
+async def shop() -> AsyncIterator[tuple[Node, Node, tuple[str, ...]]]:
+    """Two members, and the options that name the first."""
+    config = ClusterConfig.local(partition_count=16)
+    async with Node(config) as one, Node(config.with_changes(peers=(one.address,))) as other:
         await settled(one, other)
         await one.map("users").set("ada", "private", ttl="90m")
-        yield one, other, ("--app", "shop", "--directory", str(tmp_path))
+        yield one, other, ("--at", one.address)
 
 
-async def test_the_default_map_of_an_application_has_its_name(
-    shop: tuple[Node, Node, tuple[str, ...]],
+@pytest.mark.processes
+async def test_the_member_of_an_application_is_found_by_its_name_and_has_its_counts(
+    tmp_path: Path,
 ) -> None:
-    one, _, app = shop
-    await one.map("shop").set("tea", "80")
+    app, address = ("--app", "shop", "--directory", str(tmp_path)), host_address(tmp_path)
+    options = f"peers={address}&advertise={address}&secret=a-long-secret&partition_count=16"
+    try:
+        async with open_cache(f"cluster://siblings/shop?directory={tmp_path}&{options}") as shop:
+            await shop.set("tea", "80")
 
-    assert "80\n" == (await cache(*app, "get", "tea")).stdout
-    assert "1\n" == (await cache(*app, "delete", "tea")).stdout
+            async def is_counted() -> bool:
+                await shop.get_many(["tea", "coffee"])
+                counts = shop.node.inspect("metrics")["maps"]["shop"]
+                return counts["sets"] == 1 and counts["hits"] == counts["misses"] > 0
+
+            await eventually(is_counted, within=30, what="the worker's counts")
+            told = [
+                (await cache(*app, *command.split(), "--secret", "a-long-secret")).stdout
+                for command in ("get tea", "ready", "members --json")
+            ]
+    finally:
+        end_members(tmp_path)
+
+    assert ["80\n", "ready\n"] == told[:2]
+    assert [address] == [one["address"] for one in json.loads(told[2])["members"]]
 
 
-async def test_an_application_is_found_by_its_name(
+async def test_members_and_keys_are_described(
     shop: tuple[Node, Node, tuple[str, ...]],
 ) -> None:
     one, other, app = shop
 
-    listed, explained = await cache(*app, "members", "--json"), await cache("explain", "ada", *app)
+    listed, explained = await cache("members", "--json", *app), await cache("explain", "ada", *app)
 
     overview = json.loads(listed.stdout)
     assert [one.id, other.id] == [row["id"] for row in overview["members"]]
     assert ([], True) == (overview["problems"], overview["restart"]["safe"])
-    assert "private\n" == (await cache(*app, "get", "ada", "--map", "users")).stdout
+    assert "private\n" == (await cache("get", "ada", "--map", "users", *app)).stdout
     facts = {line[:11].strip(): line[13:] for line in explained.stdout.splitlines()}
     owner, backup = (one, other) if one.map("users").owner_of("ada") == one.id else (other, one)
     assert f"{owner.name} at {owner.address}" == facts["owner"]
     assert ("users", backup.name, "1.5 h") == (facts["map"], facts["copies"], facts["time left"])
     assert "private" not in explained.stdout
-    absent = await cache(*app, "explain", "bob")
+    absent = await cache("explain", "bob", *app)
     assert (1, "cache: no key 'bob' in any map\n") == (absent.exit_code, absent.stderr)
-
-
-async def test_a_command_asks_the_next_worker_if_one_does_not_answer(
-    shop: tuple[Node, Node, tuple[str, ...]], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    one, _, app = shop
-    monkeypatch.setattr(
-        Target, "find", lambda self, find=Target.find: (["127.0.0.1:1", one.address], find(self)[1])
-    )
-
-    assert "private\n" == (await cache(*app, "get", "ada", "--map", "users")).stdout
 
 
 async def test_a_silent_member_is_suspect_in_json_too(
@@ -95,7 +99,7 @@ async def test_a_silent_member_is_suspect_in_json_too(
     _, other, app = shop
     monkeypatch.setattr(other._services.monitoring, "report", Mock(side_effect=UnavailableError))
 
-    listed = json.loads((await cache(*app, "members", "--json")).stdout)
+    listed = json.loads((await cache("members", "--json", *app)).stdout)
 
     assert ["alive", "suspect"] == [row["state"] for row in listed["members"]]
     assert (1, False) == (len(listed["problems"]), listed["restart"]["safe"])
@@ -109,7 +113,7 @@ async def test_figures_that_lack_a_silent_member_say_so(
     monkeypatch.setattr(other._services.monitoring, "report", Mock(side_effect=UnavailableError))
     monkeypatch.setattr("cache.cli.observing.MEASURE_TIME", 0.0)
 
-    result = await cache(*app, command, "--json")
+    result = await cache(command, "--json", *app)
 
     assert f"{other.name} at {other.address} does not respond" in result.stderr
     assert json.loads(result.stdout)
@@ -122,7 +126,7 @@ async def test_a_member_with_an_invalid_report_is_not_called_silent(
     monkeypatch.setattr(other._services.monitoring, "report", Mock(return_value={}))
     monkeypatch.setattr("cache.cli.observing.MEASURE_TIME", 0.0)
 
-    result = await cache(*app, "keys")
+    result = await cache("keys", *app)
 
     assert f"{other.name} at {other.address} sends an invalid report" in result.stderr
 
@@ -169,26 +173,6 @@ async def test_explain_names_a_silent_owner(
     assert (code, True) == (explained.exit_code, said in explained.output)
 
 
-async def test_explain_says_when_it_has_not_searched_every_map() -> None:
-    async with Node(ClusterConfig.local(partition_count=1)) as node:
-        for number in range(MAPS_MAX + 1):
-            await node.map(f"map-{number}").set(f"key-{number}", 1)
-
-        missed = await cache("explain", f"key-{MAPS_MAX}", "--at", node.address)
-
-    assert f"in the first {MAPS_MAX} maps; name its map with --map" in missed.stderr
-
-
-async def test_explain_finds_a_key_beside_many_emptied_maps() -> None:
-    async with Node(ClusterConfig.local(partition_count=1)) as node:
-        for number in range(MAPS_MAX):
-            await node.map(f"map-{number}").set("key", 1)
-            await node.map(f"map-{number}").delete("key")
-        await node.map("users").set("ada", 1)
-
-        assert 0 == (await cache("explain", "ada", "--at", node.address)).exit_code
-
-
 async def test_traffic_is_measured_and_a_hostile_key_is_tamed(
     shop: tuple[Node, Node, tuple[str, ...]],
 ) -> None:
@@ -197,7 +181,7 @@ async def test_traffic_is_measured_and_a_hostile_key_is_tamed(
     await users.set(HOT, 1)
 
     async def under_load(command: str) -> str:
-        running = asyncio.ensure_future(cache(*app, command))
+        running = asyncio.ensure_future(cache(command, *app))
         while not running.done():
             await asyncio.gather(*(users.get(HOT) for _ in range(31)))
             await asyncio.wait([running], timeout=0.02)
@@ -221,25 +205,6 @@ async def test_no_drain_is_suggested_for_a_member_inside_an_application() -> Non
             restart = (await ada.observer().overview())["restart"]
 
             assert (shop.node.name, None) == (restart["next"], restart["command"])
-
-
-async def test_a_worker_keeps_its_process_id_while_it_is_silent_and_when_it_is_dead() -> None:
-    """An operator needs the id most to end a frozen worker, or to find a dead one in a log."""
-    async with Node(ClusterConfig.local(partition_count=16)) as ada:
-        config = ClusterConfig.local(partition_count=16, peers=(ada.address,))
-        async with ClusterCache[int](config, "shop") as shop:
-            await settled(ada, shop.node)
-
-            async def is_shown(state: str) -> bool:
-                rows = (await ada.observer().overview())["members"]
-                return (state, os.getpid()) == (rows[-1]["state"], rows[-1]["pid"])
-
-            with patch.object(
-                shop.node._services.monitoring, "report", side_effect=UnavailableError
-            ):
-                assert await is_shown("suspect")
-            await shop.node.abort()
-            await eventually(lambda: is_shown("dead"), within=30, what="dead, with its id")
 
 
 async def test_a_death_is_shown_at_an_address() -> None:

@@ -18,7 +18,7 @@ from cache.cluster import (
 )
 from cache.errors import ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import node_of, run_on, until_without
 from tests.integration.listening import Listener, listen
 
 
@@ -87,26 +87,21 @@ async def test_a_silent_member_is_suspected_before_it_is_gone(cluster: TestClust
     assert [victim] * 3 == [event.member.id for event in about]
 
 
-@pytest.mark.slow
-@cluster_test("simulated", size=5, replica_count=4)
+@cluster_test("simulated", size=2, partition_count=16)
 async def test_a_split_that_healed_is_reported(cluster: TestCluster) -> None:
     """By the owners that merged something."""
-    listeners = [await listen(cluster, index, events) for index in range(5)]
-    cluster.partition([0, 1], [2, 3, 4])
+    listeners = [await listen(cluster, index, events) for index in range(2)]
+    cluster.partition([0], [1])
+    await until_without(cluster, 1, 0)
+    await cluster.member(1).map("users").set_many(dict.fromkeys(range(50), 1))
+    await until_without(cluster, 0, 1)
 
-    async def split() -> bool:
-        return [2, 2, 3, 3, 3] == [len(node_of(cluster, i).members()) for i in range(5)]
-
-    await cluster.eventually(split, what="the split")
-    for number in range(50):
-        await cluster.member(0).map("users").set(f"left-{number}", number)
     cluster.heal()
     await cluster.wait_for_convergence()
 
     reports = [event.report for listener in listeners for event in of(SplitMerged, listener)]
-    assert reports
     assert all(report.complete for report in reports)
-    assert 50 <= sum(report.compared for report in reports)
+    assert 50 == sum(report.won for report in reports)
 
 
 @cluster_test("simulated", size=2)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from typing import Any, Literal
 
 import pytest
@@ -16,7 +15,7 @@ from cache.cluster.resp.dispatch import execute, failure
 from cache.cluster.resp.replies import OK, CommandError, NullArray
 from cache.errors import CacheError
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import add_hosts, forbid_tunnels, node_of, replicas_of_first, run_on
+from tests.integration.inside import forbid_tunnels, node_of, run_on
 
 HIT = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1 {t}hits 1000 1"
 TRANSFER = "MULTI; DECR {t}a; INCR {t}b; EXEC"
@@ -382,33 +381,3 @@ async def test_only_the_holder_extends_a_lock(cluster: TestCluster) -> None:
     await session.ask("SET lock ada EX 100")
 
     assert [0, 1] == [await session.ask(extend.format(token)) for token in ("bob", "ada")]
-
-
-@pytest.mark.sim
-@pytest.mark.parametrize("seed", range(3))
-def test_no_rollback_undoes_a_write_that_an_acknowledged_transaction_has_read(
-    tmp_path: Path, seed: int
-) -> None:
-    """The backup confirms the increment late, so the owner resends it to correct its time to live."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        await add_hosts(cluster, tmp_path, 2)
-        owner, backup = replicas_of_first(cluster)
-        await Session(cluster, owner).ask("SET a 100 EX 3600")
-        cluster.link(owner, backup, latency=0.01)
-        await cluster.pause(backup)
-        increment = asyncio.ensure_future(Session(cluster, owner).ask("INCR a"))
-        await cluster.sleep(0.3)
-        copy = asyncio.ensure_future(Session(cluster, owner).ask("COPY a b"))
-        await cluster.sleep(0.1)
-        await cluster.resume(backup)
-        assert 1 == await copy
-
-        await cluster.kill(backup)
-        await cluster.remove_member(owner)
-        await asyncio.gather(increment, return_exceptions=True)
-        await asyncio.gather(cluster.restart(owner), cluster.restart(backup))
-
-        assert [b"101", b"101"] == await Session(cluster, owner).ask("MGET a b")
-
-    run_cluster(scenario, size=0, seed=seed, partition_count=1, member_quorum=2)
