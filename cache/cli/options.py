@@ -59,9 +59,10 @@ class Target:
         return self.app is not None and (self._place(self.app).home() / "header").exists()
 
     def _place(self, app: str) -> Place:
+        from cache.cluster.discovery.siblings import Siblings
         from cache.store.folder import Place
 
-        return Place.of(app, self.directory, None, None)
+        return Place.of(Siblings(app, self.directory).app, self.directory, None, None)
 
     def _stored_apps(self, app: str) -> list[str]:
         """Return the applications whose stores lie beside the place of `app`."""

@@ -7,7 +7,6 @@ hexadecimal digits.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from random import Random
 from typing import Final, NewType
@@ -21,7 +20,7 @@ Address = NewType("Address", str)
 """`host:port` (`[v6]:port` for IPv6); the same port number serves UDP packets and TCP streams."""
 
 PROCESS_TAG: Final = "process"
-"""Member tag that names the process. A process that opens several caches runs several members."""
+"""Member tag of a member inside an application, which a drain would leave without its cache."""
 
 PROCESS_TAG_BYTES: Final = 32
 """Bytes reserved for that tag, in addition to the limit for the application's tags."""
@@ -38,12 +37,6 @@ STORE_DIGITS: Final = 8
 def new_member_id(name: str, rng: Random) -> MemberId:
     """Return the id of a new instance of the member called `name`."""
     return MemberId(f"{name}{GENERATION_SEPARATOR}{rng.getrandbits(64):016x}")
-
-
-def tagged_pid(tags: Mapping[str, str]) -> int | None:
-    """Return the process id in a member's `PROCESS_TAG`, or None if it has none."""
-    found = re.match(r"([0-9]{1,10})@", tags.get(PROCESS_TAG, ""))
-    return int(found[1]) if found else None
 
 
 def tagged_hostname(tags: Mapping[str, str]) -> str | None:

@@ -21,6 +21,7 @@ from cache.cluster.deferred import DeferredLock, DeferredStream, DeferredTopic
 from cache.cluster.environment import Environment
 from cache.cluster.hosting.settings import runs_apart
 from cache.cluster.hosting.worker import WorkerCache
+from cache.cluster.ids import PROCESS_TAG
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import NearCache
@@ -336,6 +337,7 @@ class ClusterCache(ConnectedCache[V]):
         if met := [one.node.address for one in self._parents if one.node is not None]:
             name = config.name and f"{config.name}-{os.getpid()}"  # The parent has the name itself.
             config = config.with_changes(peers=(*config.peers, *met), name=name)
+        config = config.with_changes(tags={**config.tags, PROCESS_TAG: "application"})
         node = Node(config, environment=self._environment)
         for name, function in self._processors.functions.copy().items():
             node.register_processor(name, function)

@@ -207,7 +207,9 @@ class History:
         events, table = [one for one in self._events if not one.ended_at], self._placement.table
         if not events or table.present.keys() != self._known.keys() or table.under_replicated():
             return
-        if any(row.healing or table.present.keys() & row.joining for row in table.rows):
+        if not table.voters or any(
+            row.healing or table.present.keys() & row.joining for row in table.rows
+        ):
             return
         for event in events:
             event.ended_at = self._wall()

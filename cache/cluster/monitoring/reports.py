@@ -54,7 +54,7 @@ class Monitoring:
         self._calls: dict[str, Calls] = {}
         """The calls of this process. Workers add theirs to the store."""
         self._counts = Counter[str]()
-        self._lagging: list[MemberId] = []
+        self._lagging: set[MemberId] = set()
         self._was_refusing = False
         self._taken_at = -math.inf
         placement.subscribe(self._on_table)
@@ -91,8 +91,8 @@ class Monitoring:
         )
 
     def _on_tick(self, now: float) -> None:
-        lagging = self._replication.owner.lagging()
-        self._counts["replication.overdue"] += len({*lagging} - {*self._lagging})
+        lagging = {*self._replication.owner.lagging(), *self._placement.silent_members()}
+        self._counts["replication.overdue"] += len(lagging - self._lagging)
         is_refusing = self._placement.standing.refusal is not None
         self._counts["partitions.refusals"] += is_refusing and not self._was_refusing
         self._lagging, self._was_refusing = lagging, is_refusing

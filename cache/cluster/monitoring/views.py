@@ -269,6 +269,12 @@ def _outages(picture: Picture) -> Iterator[Problem]:
     if refusal := view["refusal"]:
         detail = f"{view['seen_by']} rejects every call: {refusal}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")
+    elif holder_count and view["unheld"]:
+        title = f"{many(view['unheld'], 'partition has', 'partitions have')} no live copy."
+        detail = (
+            "Their calls fail while they wait for a holder, for up to 30 s. Then they begin empty."
+        )
+        yield _problem("act", title, detail, "Start the missing members, or restore the network.")
     elif 0 < holder_count < needed:
         detail = f"{holders} data, and {setting} is {needed}."
         yield _problem("act", "Too few members to serve.", detail, "Start the missing ones.")

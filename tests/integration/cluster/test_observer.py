@@ -83,7 +83,7 @@ async def test_figures_of_a_map_add_up_over_the_members(cluster: TestCluster) ->
 
     assert (90, pytest.approx(130 / 140)) == (users["entries"], users["hits"])
     assert users["reads"] / users["writes"] == pytest.approx(420 / 90, rel=0.1)
-    assert users["memory"] == pytest.approx(2 * 90 * 1250, rel=0.05)
+    assert users["memory"] == sum(node_of(cluster, n).map("users").stats().bytes for n in range(3))
     assert ("users", "61") == (keys["hot"][0]["map"], keys["hot"][0]["key"])
     await cluster.sleep(2 * STEP)
     assert any((await look(cluster, "traffic"))["p99"])
@@ -96,16 +96,15 @@ async def test_the_calls_of_clients_count_as_reads_and_writes(cluster: TestClust
     await look(cluster, "maps")
     await client.map("users").set_many(dict.fromkeys(range(30), 1))
     await client.map("users").get_many(range(60))
-    await cluster.member(0).map("users").get_many(range(30))
     await cluster.sleep(1)
 
     (users,) = await look(cluster, "maps")
 
-    assert users["reads"] == pytest.approx(3 * users["writes"], rel=0.1)
-    assert 1 == users["hits"]
+    assert users["reads"] == pytest.approx(2 * users["writes"], rel=0.1)
+    assert users["hits"] is None
     await cluster.sleep(2 * STEP)
     (point,) = (await look(cluster, "maps"))[0]["trend"]
-    assert point * 2 * STEP == pytest.approx(90)
+    assert point * 2 * STEP == pytest.approx(60, rel=0.1)
 
 
 @cluster_test(
@@ -547,8 +546,8 @@ async def test_two_groups_of_one_name_are_a_problem_until_one_is_gone(cluster: T
 
     for index in (3, 4, 5):
         await cluster.kill(index)
-    await cluster.sleep(views.RECENT + 60)
-    assert [] == (await look(cluster, "overview"))["problems"]
+    await cluster.sleep(30)
+    assert ["look"] == [one["level"] for one in (await look(cluster, "overview"))["problems"]]
 
 
 @cluster_test("simulated", partition_count=16, member_quorum=3)
@@ -562,13 +561,12 @@ async def test_no_restart_that_would_break_the_member_quorum(cluster: TestCluste
 
 @cluster_test("simulated", size=2, partition_count=16, member_quorum=2)
 async def test_the_status_says_that_the_member_quorum_is_missing(cluster: TestCluster) -> None:
-    """Nothing is left to copy, so `cache ready` cannot go by `settled`."""
     await cluster.remove_member(1)
     await cluster.sleep(2)
 
     status = node_of(cluster, 0).inspect("status")
 
-    assert (True, True) == (status["settled"], "member_quorum" in status["refusal"])
+    assert "member_quorum" in status["unready"]
 
 
 @pytest.mark.parametrize("quorum", ["write_quorum", "read_quorum"])
@@ -625,7 +623,7 @@ async def test_the_answer_on_a_restart_says_if_entries_would_be_evicted(
 async def test_a_map_name_that_cannot_be_sent_is_refused_and_spoils_no_report(
     cluster: TestCluster,
 ) -> None:
-    with pytest.raises(ConfigError, match="not valid text"):
+    with pytest.raises(ConfigError, match="map name"):
         node_of(cluster, 1).map("caf\udce9")
 
     assert [] == (await look(cluster, "overview"))["problems"]

@@ -164,8 +164,8 @@ async def test_a_leaving_member_is_not_ready(monkeypatch: pytest.MonkeyPatch) ->
     async with node_with() as node:
 
         async def probe() -> None:
-            for path in ("/livez", "/readyz", "/metrics"):
-                seen.append((await fetch(node.http_address, path)).status)
+            paths = ("/livez", "/readyz", "/metrics")
+            seen.extend([(await fetch(node.http_address, path)).status for path in paths])
 
         monkeypatch.setattr(node._services.ports, "finish", probe)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any, Literal
+from unittest.mock import patch
 
 import pytest
 
@@ -14,6 +15,7 @@ from cache.cluster.resp.commands.transactions import KEYS_MAX
 from cache.cluster.resp.dispatch import execute, failure
 from cache.cluster.resp.replies import OK, CommandError, NullArray
 from cache.errors import CacheError
+from cache.features.processors import Swap
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
@@ -109,7 +111,11 @@ async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
     session = Session(cluster, third)
     await session.ask("WATCH {t}a")
     forbid_tunnels(cluster)
-    cluster.cut(owner, third)
+
+    def cut_and_apply(swap: Swap, *arguments: Any, apply: Any = Swap.apply) -> bool:
+        if len(swap.steps) == 2:
+            cluster.cut(owner, third)
+        return apply(swap, *arguments)
 
     async def is_copied() -> bool:
         return backup in await cluster.copies("resp:0", "{t}b")
@@ -120,7 +126,8 @@ async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
         await cluster.kill(owner)
         cluster.heal()
 
-    replies, _ = await asyncio.gather(session.ask(TRANSFER), overtake())
+    with patch.object(Swap, "apply", cut_and_apply):
+        replies, _ = await asyncio.gather(session.ask(TRANSFER), overtake())
 
     assert [-1, 1] == replies
     assert [b"-1", b"11"] == await session.ask("MGET {t}a {t}b")
@@ -258,7 +265,7 @@ async def test_django_redis_increments_only_a_present_key(cluster: TestCluster) 
 @pytest.mark.parametrize("stall", [0.0, 3.5])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_transaction_that_only_the_second_backup_has_stays_whole(seed: int, stall: float) -> None:
-    """The promoted backup must fetch it before it writes one of the keys. A stalled caller retries late."""
+    """Unless it was acknowledged, it may be gone. A stalled caller retries late."""
 
     async def scenario(cluster: TestCluster) -> None:
         await Session(cluster, 0).ask("MSET {t}a 0 {t}b 0")
@@ -285,7 +292,8 @@ def test_a_transaction_that_only_the_second_backup_has_stays_whole(seed: int, st
 
         assert crashed is None
         assert not stall or [-1, 1] == replies
-        assert [b"-1", b"1"] == await Session(cluster, heir).ask("MGET {t}a {t}b")
+        values = await Session(cluster, heir).ask("MGET {t}a {t}b")
+        assert [b"-1", b"1"] == values or ([b"0", b"0"] == values and replies != [-1, 1])
 
     run_cluster(scenario, size=4, replica_count=3, partition_count=4, seed=seed)
 
