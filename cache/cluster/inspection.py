@@ -95,14 +95,16 @@ class Inspection:
         self._started_at = clock.monotonic()
         self.lost: set[int] = set()
         """The partitions that have lost their entries while this member ran."""
+        self._has_met_others = False
         self.was_complete = False
-        """Whether some table has had `min_members`, and no partition that lacked a replica."""
+        """Whether some table has had no partition that lacked a replica, since one had `min_members`."""
         placement.subscribe(self._on_table)
 
     def _on_table(self, old: Table, new: Table) -> None:
         self.lost.update(new.lost_since(old))
-        self.was_complete = self.was_complete or not (
-            self.missing_members() or new.under_replicated()
+        self._has_met_others = self._has_met_others or not self.missing_members()
+        self.was_complete = self.was_complete or (
+            self._has_met_others and not new.under_replicated()
         )
 
     def stats(self) -> NodeStats:
@@ -156,8 +158,8 @@ class Inspection:
             return "the member is leaving"
         if self.was_complete:
             return None
-        if missing := self.missing_members():
-            wanted = self._config.min_members
+        if not self._has_met_others:
+            wanted, missing = self._config.min_members, self.missing_members()
             return f"{wanted - missing} of {wanted} members have joined (min_members)"
         return f"{self._placement.table.under_replicated()} partitions lack a replica"
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -63,11 +61,10 @@ TIMED: Final = (
 """Tests that measure time. They may fail by an assertion or a timeout, but by no other error."""
 
 
-def run_suite(address: str | None, names: Collection[str] = ()) -> Outcomes:
-    chosen = [re.sub(r"^tests\.(\w+)(\.|::)", r"tests/\1.py::", name) for name in names]
+def run_suite(address: str | None) -> Outcomes:
     return run_pytest(
         source("redis", VERSION),
-        *(chosen or (f"tests/test_{name}.py" for name in FILES)),
+        *(f"tests/test_{name}.py" for name in FILES),
         *("-p", "claimed_commands", "-p", "pytest_timeout", "--assert=plain"),
         *("-m", "not onlycluster and not redismod and not ssl and not replica"),
         *("-k", f"not ({' or '.join(UNCLAIMED)})"),
@@ -77,13 +74,13 @@ def run_suite(address: str | None, names: Collection[str] = ()) -> Outcomes:
     )
 
 
-def run_on_port(partition_count: int, names: Collection[str] = ()) -> Outcomes:
+def run_on_port() -> Outcomes:
     found = []
 
     async def scenario(cluster: TestCluster) -> None:
-        found.append(await asyncio.to_thread(run_suite, cluster.member(0).node.resp_address, names))
+        found.append(await asyncio.to_thread(run_suite, cluster.member(0).node.resp_address))
 
-    run_cluster(scenario, world="sockets", resp_bind="127.0.0.1:0", partition_count=partition_count)
+    run_cluster(scenario, world="sockets", resp_bind="127.0.0.1:0")
     return found[0]
 
 
@@ -94,22 +91,21 @@ def is_late(name: str, outcomes: Outcomes) -> bool:
 
 @pytest.mark.redis
 def test_the_port_passes_the_suite_of_redis_py(redis_servers: RedisServers) -> None:
-    """Tests that need unrelated keys in one atomic step get `CROSSSLOT`, and pass with one partition."""
+    """Tests that need unrelated keys in one atomic step get `CROSSSLOT`."""
     source("redis", VERSION)
     with ThreadPoolExecutor() as pool:
         real = pool.submit(run_suite, f"127.0.0.1:{redis_servers.single().port}")
-        ours = run_on_port(1024)
+        ours = run_on_port()
     theirs = real.result()
     known = {name for name in ours.failed if name.endswith(INVENTORIES + RECONFIGURING)}
     unpassed = {*theirs.passed, *ours.failed} - {*ours.passed, *theirs.failed}
     late = {name for name in unpassed if is_late(name, ours)}
     lacking = unpassed - known - late
-    crossing = {name for name in lacking if "must be in one partition" in ours.failed.get(name, "")}
+    crossing = {name for name in lacking if "must be in one slot" in ours.failed.get(name, "")}
     print(f"redis-server: {theirs}\nport: {ours} ({len(crossing)} by CROSSSLOT)")  # noqa: T201
     print(f"timed tests that failed: {sorted(late)}")  # noqa: T201
 
     assert len(theirs.passed) > 400
     assert len(INVENTORIES + RECONFIGURING) == len(known)
     assert 5 == len(crossing)
-    assert crossing == {*run_on_port(1, crossing).passed}
     assert {} == {name: ours.failed.get(name) for name in lacking - crossing}

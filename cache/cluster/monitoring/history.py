@@ -221,10 +221,10 @@ class History:
     def _progress(self, event: _Event) -> list[str]:
         if not any(member.holds_data for member in event.members):
             return []
-        if self._placement.standing.refusal is not None:
-            return ["Nobody takes over here while most members are out of reach"]
         if not any(member.holds_data for member in self._known.values()):
             return ["Nobody takes over until a member with data starts"]
+        if self._placement.standing.refusal is not None:
+            return ["Nobody takes over here while most members are out of reach"]
         if event.kind != "died":
             return ["Partitions are being moved"]
         owned, copies = many(event.owned, "partition"), many(event.copies, "copy", "copies")

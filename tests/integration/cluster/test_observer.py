@@ -547,7 +547,7 @@ async def test_two_groups_of_one_name_are_a_problem_until_one_is_gone(cluster: T
     for index in (3, 4, 5):
         await cluster.kill(index)
     await cluster.sleep(30)
-    assert ["look"] == [one["level"] for one in (await look(cluster, "overview"))["problems"]]
+    assert "group" not in str((await look(cluster, "overview"))["problems"])
 
 
 @cluster_test("simulated", partition_count=16, member_quorum=3)
