@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING
 
 from cache.cluster.ids import Address, parse_address
+from cache.cluster.maps import DistributedMap
 from cache.errors import ClosedError, ConfigError
 
 if TYPE_CHECKING:
@@ -80,7 +82,10 @@ class Ports:
             clock=context.environment.clock,
             metrics=context.metrics,
             keyspace=Keyspace(
-                services.maps, lambda: store.files.settings.limit, is_replicated=True
+                services.maps,
+                partial(DistributedMap, services.maps),
+                lambda: store.files.settings.limit,
+                is_replicated=True,
             ),
             stats=services.inspection.stats,
             topics=Topics(services.backend),

@@ -21,7 +21,8 @@ from cache.cluster.calls.lines import Lines, PlainLines, Requests, checked
 from cache.cluster.calls.messages import Read, Run
 from cache.cluster.calls.router import is_narrowed
 from cache.cluster.client.client import ClusterClient
-from cache.cluster.facade import NodeFacade
+from cache.cluster.host_node import HostNode
+from cache.cluster.hosting.facade import WorkerNode
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
@@ -61,7 +62,7 @@ TRACED: Final = (Read, Run, Replicate)
 TRACED_BYTES_MAX: Final = 64 << 10
 """A larger request stays plain, so that it cannot outgrow a limit."""
 
-OPERATIONS: Final = {Get: "get", Put: "set", Edits: "batch", Removals: "batch"}
+OPERATIONS: Final[dict[object, str]] = {Get: "get", Put: "set", Edits: "batch", Removals: "batch"}
 """The names of operations in spans. Any other operation on a key is a "call"."""
 
 _W3C: Final = TraceContextTextMapPropagator()
@@ -72,7 +73,7 @@ _is_timed: Final = ContextVar("is_timed", default=False)
 
 
 def instrument(
-    node: Node | NodeFacade[Any] | ClusterClient,
+    node: Node | HostNode | WorkerNode | ClusterClient,
     *,
     tracer_provider: trace.TracerProvider | None = None,
     meter_provider: metrics.MeterProvider | None = None,
@@ -105,10 +106,9 @@ def instrument(
 
     if isinstance(node, ClusterClient):
         attach(node.backend, "client")[0].wrap_lines(node.backend)
-    elif isinstance(node, NodeFacade):
+    elif isinstance(node, HostNode | WorkerNode):
         backend = node._opening.maps.backend
-        is_worker = isinstance(backend, ClusterBackend)
-        spans, meter = attach(backend, "worker" if is_worker else node.name)
+        spans, meter = attach(backend, "worker" if isinstance(node, WorkerNode) else node.name)
         if isinstance(backend, ClusterBackend):
             spans.wrap_lines(backend)
         _Readings(meter, partial(node.inspect, "metrics"))

@@ -31,7 +31,9 @@ async def open_port(host: Host) -> OpenPort:
             config=host.config,
             clock=SystemClock(),
             metrics=Metrics(),
-            keyspace=Keyspace(host.maps, lambda: store.files.settings.limit, is_replicated=False),
+            keyspace=Keyspace(
+                host.maps, host.map, lambda: store.files.settings.limit, is_replicated=False
+            ),
             stats=host.node.stats,
             topics=Topics(host.backend),
             backlog=Backlog(host.config.limits),

@@ -23,6 +23,7 @@ from cache.cluster.monitoring.readings import (
     Reading,
     describe,
 )
+from cache.cluster.near.copies import COUNTS
 from cache.cluster.wire.packets import Drop
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -33,6 +34,7 @@ PLAIN: Final = sorted(
 ALL: Final = [*BY_MAP.values(), DURATIONS, *PLAIN]
 TOTALS: Final = (
     *("member.events_dropped", "replication.evicted", "replication.expired"),
+    *(f"near.{name}" for name in COUNTS if f"near.{name}" not in GAUGES),
     *("repair.keys_sent", "router.retries"),
 )
 """The counters that their services keep themselves."""
@@ -82,7 +84,7 @@ def test_the_catalogue_has_exactly_the_counters_of_the_code() -> None:
     files = [one for one in (ROOT / "cache/cluster").rglob("*.py") if one.parent.name != "client"]
     source = "".join(one.read_text() for one in files)
 
-    named = re.findall(r'(?:\.counter\(|Noted\(|counts\[)\s*"([\w.]+)"', source)
+    named = re.findall(r'(?:\.counter\(|Noted\(|counts\[)\s*"(\w+\.[\w.]+)"', source)
     computed = re.findall(r'metrics\.counter\(\s*([^"\s][^)]*)\)', source)
 
     assert {'f"packets.dropped.{packet.value}"', "event"} == set(computed)

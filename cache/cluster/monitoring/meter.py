@@ -135,7 +135,8 @@ def _between(first: _Look, last: _Look) -> dict[str, MapSample]:
             ]
             for is_read in (True, False)
         ]
-        found[name] = sample = {**now, "durations": durations}
+        sample: MapSample = {**now, "durations": durations}
+        found[name] = sample
         for count in ("hits", "misses", "sets", "deletes", "evicted"):
             sample[count] = max(0, now[count] - before[count])
     return found

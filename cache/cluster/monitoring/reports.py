@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -66,7 +67,7 @@ class Monitoring:
         topic, _, rest = what.partition(":")
         if topic in ("sample", "trends", "metrics"):
             self.stopwatch.start()
-        reports = {
+        reports: dict[str, Callable[[], object]] = {
             "view": self._view,
             "sample": self._sample,
             "trends": lambda: list(self._figures.meter.trends),
@@ -122,6 +123,7 @@ class Monitoring:
         table, replication = self._placement.table, self._replication
         return {
             **self._counts,
+            **self._services.backend.near.readings(),
             **self._figures.readings(self._census()),
             "partitions.serving": int(not self._inspection.refusal()),
             "partitions.under_replicated": table.under_replicated(),

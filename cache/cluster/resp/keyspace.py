@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from cache.cluster.resp.atomic import RESP_PROCESSORS
 from cache.cluster.resp.database import WholeDatabase
@@ -17,6 +17,7 @@ from cache.store.schema import MAP_SHIFT, PROBE_BITS
 
 if TYPE_CHECKING:
     from cache.backends.maps import Maps
+    from cache.features.maps import SharedMap
 
 PLACES: Final = 1 << MAP_SHIFT
 """A cursor is a part of a map and a place in the hash order of its keys. Neither changes for a key, so any
@@ -27,22 +28,28 @@ class Keyspace:
     """The databases, their limit, and the order in which `SCAN` visits their keys.
 
     Args:
+        map_of: returns a handle of a map.
         memory_bytes_max: returns the size at which entries are evicted.
         is_replicated: whether a transaction travels in one message, which limits its size.
     """
 
     def __init__(
-        self, maps: Maps, memory_bytes_max: Callable[[], int], *, is_replicated: bool
+        self,
+        maps: Maps,
+        map_of: Callable[[str], SharedMap[Any]],
+        memory_bytes_max: Callable[[], int],
+        *,
+        is_replicated: bool,
     ) -> None:
         maps.processors.functions.update(RESP_PROCESSORS)
-        self._maps = maps
+        self._map_of = map_of
         self._backend = maps.backend
         self.memory_bytes_max = memory_bytes_max
         self.is_replicated = is_replicated
 
     def database(self, name: str) -> WholeDatabase:
         """Return the database in a map."""
-        return _Database(self._maps, name)
+        return _Database(self._map_of(name))
 
     async def page(self, name: str, cursor: int, count: int) -> tuple[int, list[bytes]]:
         """Return the next cursor of a map, and at least `count` encoded keys unless there are no more."""
@@ -71,10 +78,9 @@ class Keyspace:
 class _Database:
     """A map as a `WholeDatabase`."""
 
-    def __init__(self, maps: Maps, name: str) -> None:
-        self.name = name
-        self._backend = maps.backend
-        self._map = of = maps.map(name)
+    def __init__(self, of: SharedMap[Any]) -> None:  # Any: values of all types
+        self.name = of.name
+        self._map = of
         self.get, self.get_many, self.exists, self.ttl = of.get, of.get_many, of.exists, of.ttl
         self.set, self.set_many, self.delete_many = of.set, of.set_many, of.delete_many
         self.scan, self.size, self.clear = of.scan, of.size, of.clear
@@ -88,4 +94,4 @@ class _Database:
         return missing if value is UNKNOWN else value
 
     def slot_of(self, key: Key) -> int:
-        return self._backend.part_of(self._map._at(key))
+        return self._map._backend.part_of(self._map._at(key))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,11 +15,14 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+import cache
 from cache.cluster import ClusterClient, ClusterConfig, Node, telemetry
 from cache.cluster.transport.messages import Traced
 from cache.cluster.wire.encoding import encode_message
 from cache.errors import CacheError, ConfigError, WrongTypeError
+from tests.integration.hosts.members import end_members
 from tests.integration.waiting import eventually
+from tests.ports import host_address
 
 # Any: data points of several types, in this whole module.
 
@@ -173,3 +177,35 @@ async def test_a_member_exports_its_readings_after_another_of_the_same_name(
         observed.instrument(node)
         async with node:
             await eventually(is_exported, within=30, what="exported")
+
+
+async def test_a_pipeline_is_traced(observed: Observed) -> None:
+    await observed.start("a", "b")
+
+    with observed.trace():
+        async with observed.users.pipeline() as batch:
+            counts = [batch.incr(number % 5) for number in range(10)]
+
+    assert [1] * 5 + [2] * 5 == [one.result() for one in counts]
+    assert "client cache.call" in map(label, observed.spans.get_finished_spans())
+
+
+@pytest.mark.processes
+async def test_a_worker_has_spans_and_the_readings_of_its_member(
+    observed: Observed, tmp_path: Path
+) -> None:
+    address = host_address(tmp_path)
+    options = f"peers={address}&advertise={address}&secret=a-long-secret&partition_count=16"
+    try:
+        async with cache.open(f"cluster://siblings/shop?directory={tmp_path}&{options}") as shop:
+            observed.instrument(shop.node)
+            with observed.trace():
+                await shop.set("tea", 80)
+            entries = await asyncio.to_thread(observed.points, "cache.map.entries")
+
+            assert {shop.node.name: 1} == {name: one.value for name, one in entries.items()}
+    finally:
+        end_members(tmp_path)
+
+    path = ["app request", "worker cache.set", "worker cache/Run"]
+    assert path == observed.path_to("cache/Run", "worker")
