@@ -50,7 +50,7 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
     await nodes[0].map("users").set(HOSTILE, 1)
     carts, rows = nodes[0].map("carts"), nodes[0].partition_table().rows
     holders = {key: set(rows[carts.partition_of(key)].replicas) for key in range(99)}
-    contested = next(key for key in holders if holders[key] == {nodes[0].id, nodes[3].id})
+    contested = next(key for key in holders if len(holders[key] & {nodes[0].id, nodes[1].id}) == 1)
 
     async def is_split() -> bool:
         return all(len(node.partition_table().present) == 2 for node in nodes)
