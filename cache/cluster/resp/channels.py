@@ -6,6 +6,7 @@ valid UTF-8.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
@@ -109,10 +110,12 @@ class Channels:
     async def unsubscribe(self, client: Subscriber, channel: bytes) -> None:
         """Unsubscribe a client from a channel."""
         self._end(client.channels, channel)
+        await asyncio.sleep(0)  # The store learns of it before the next command.
 
     async def unsubscribe_pattern(self, client: Subscriber, pattern: bytes) -> None:
         """Unsubscribe a client from a pattern."""
         self._end(client.patterns, pattern)
+        await asyncio.sleep(0)
 
     def _end(self, held: dict[bytes, Listening], name: bytes) -> None:
         if (listening := held.pop(name, None)) is not None:

@@ -14,9 +14,9 @@ from msgspec.msgpack import encode
 
 from cache.cluster.scope import Scope
 from cache.codec import encode_value
-from cache.coroutines import run_at_once
 from cache.errors import CacheError, ClosedError
 from cache.features.backend import Backend
+from cache.features.drivers import drive
 from cache.features.topics import plain
 from cache.features.topics.plain import TOPIC, CountListeners, Publish, TopicCounts
 from cache.globs import expression
@@ -74,7 +74,7 @@ class Topics:
             return
         stream, task = self._streams.pop(subscription)
         task.cancel()
-        run_at_once(stream.__aexit__())
+        drive(stream.__aexit__())
         is_pattern, name = subscription.name
         if is_pattern:
             del self._of_patterns[subscription]
