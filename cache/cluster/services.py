@@ -134,9 +134,11 @@ class Services:
         )
         rpc.on_refused, rpc.on_lost = self._on_refused, membership.report_lost
         rpc.detours.members = membership.other_addresses
-        membership.subscribe(
-            lambda: rpc.set_dead(membership.dead_addresses(placement.table.present))
-        )
+        membership.subscribe(self._mark_dead)
+        placement.subscribe(lambda *_: self._mark_dead())  # A suspect may be back in the table.
+
+    def _mark_dead(self) -> None:
+        self.context.rpc.set_dead(self.membership.dead_addresses(self.placement.table.present))
 
     def _on_refused(self, address: Address) -> None:
         self.placement.note_refusal(address)

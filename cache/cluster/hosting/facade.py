@@ -107,7 +107,7 @@ class WorkerNode(NodeFacade[MemberLink]):
 
     @property
     def work_link(self) -> MemberLink:
-        """What `cache.durable.App` uses on the running loop. It is not part of the API."""
+        """The link that `cache.durable.App` uses on the running loop. It is not part of the API."""
         return self._groups_here()
 
     def _new_groups(self) -> MemberLink:

@@ -297,6 +297,18 @@ def test_a_seed_gives_one_run() -> None:
 @example(
     size=5, seed=5548, steps=[("kill", 0), ("cut", 3), ("restart", 0), ("kill", 2), ("kill", 1)]
 )
+@example(
+    size=4,
+    seed=22,
+    steps=[
+        ("kill", 1),
+        ("cut", 0),
+        *[("heal", 0)] * 2,
+        ("restart", 3),
+        *[("heal", 0)] * 2,
+        ("cut", 0),
+    ],
+)
 @example(size=7, seed=232, steps=[("kill", 5)])
 @example(size=4, seed=258, steps=[("cut", 1)])
 @example(size=3, seed=1284, steps=[("cut", 0), ("cut", 1), ("cut", 0)])
