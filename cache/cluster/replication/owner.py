@@ -226,3 +226,4 @@ class Owner:
                     link.is_required = False
                     link.feed.add(link)
                     link.lead.advance()
+            self.feeds[member].flush()

@@ -309,6 +309,19 @@ def test_a_seed_gives_one_run() -> None:
         ("cut", 0),
     ],
 )
+@example(
+    size=4,
+    seed=3335,
+    steps=[
+        ("cut", 2),
+        ("kill", 1),
+        ("restart", 2),
+        ("cut", 2),
+        *[("kill", 1)] * 2,
+        ("cut", 2),
+        ("cut", 3),
+    ],
+)
 @example(size=7, seed=232, steps=[("kill", 5)])
 @example(size=4, seed=258, steps=[("cut", 1)])
 @example(size=3, seed=1284, steps=[("cut", 0), ("cut", 1), ("cut", 0)])

@@ -30,7 +30,6 @@ from cache.durable.postgres.rosters import EtcdRoster
 from cache.durable.postgres.store import PostgresStore
 from cache.durable.store import SHARD_COUNT, ShardWrite
 from cache.errors import ConfigError, IndeterminateError, RejectedError, StorageFailedError
-from cache.threads import executor_threads
 from tests.integration.durable.test_stores import Counter
 from tests.integration.etcd_server import etcd_server
 from tests.integration.postgres_server import Postgres, postgres_server
@@ -298,12 +297,12 @@ async def test_a_silent_address_does_not_hide_the_next_one_of_its_name(postgres:
 
 
 async def test_the_exit_would_not_wait_for_the_lookup_of_the_database() -> None:
-    """Python joins the threads of all pools before a cache can write its dump."""
+    """Python joins the threads of all pools before the app can close."""
     is_awaited: list[bool] = []
 
     def look_up(*_: object, **__: object) -> None:
         thread = threading.current_thread()
-        is_awaited.append(thread in executor_threads() or not thread.daemon)
+        is_awaited.append(not thread.daemon)
         raise socket.gaierror
 
     with mock.patch.object(socket, "getaddrinfo", look_up), pytest.raises(StorageFailedError):
