@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING
@@ -12,10 +13,19 @@ from cache.cluster.maps import DistributedMap
 from cache.errors import ClosedError, ConfigError
 
 if TYPE_CHECKING:
+    from cache.backends.maps import Maps
+    from cache.clock import Clock
+    from cache.cluster.admission.gate import AdmissionGate
+    from cache.cluster.inspection import Inspection
+    from cache.cluster.monitoring.observer import Observer
     from cache.cluster.monitoring.port import HttpPort
+    from cache.cluster.monitoring.reports import Monitoring
     from cache.cluster.resp.client import Shared
     from cache.cluster.resp.server import RespServer
-    from cache.cluster.services import Services
+    from cache.cluster.transport.backlog import Backlog
+    from cache.cluster.work_link import WorkLink
+    from cache.metrics import Metrics
+    from cache.store.store import Store
 
 # ruff: noqa: PLC0415  (most members have neither port, and aiohttp takes long to load)
 
@@ -23,20 +33,42 @@ if TYPE_CHECKING:
 class Ports:
     """Opens the ports that the settings name. Both methods raise `OSError` if an address cannot be bound."""
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
-        self._context = services.context
+    def __init__(
+        self,
+        *,
+        maps: Maps,
+        store: Store,
+        clock: Clock,
+        metrics: Metrics,
+        backlog: Backlog,
+        inspection: Inspection,
+        monitoring: Monitoring,
+        observer: Callable[[], Observer],
+        work_link: WorkLink,
+        gate: AdmissionGate | None,
+    ) -> None:
+        self._config = maps.config
+        self._maps = maps
+        self._store = store
+        self._clock = clock
+        self._metrics = metrics
+        self._backlog = backlog
+        self._inspection = inspection
+        self._monitoring = monitoring
+        self._observer = observer
+        self._work_link = work_link
+        self._gate = gate
         self._http: HttpPort | None = None
         self._resp: RespServer | None = None
         self._has_joined = False
         self.http_address: Address | None = None
         self.resp_address: Address | None = None
-        self._context.metrics.gauge("http.port", lambda: _port_of(self.http_address))
-        self._context.metrics.gauge("resp.port", lambda: _port_of(self.resp_address))
+        metrics.gauge("http.port", lambda: _port_of(self.http_address))
+        metrics.gauge("resp.port", lambda: _port_of(self.resp_address))
 
     async def open_http(self) -> None:
         """Serve the probes, the metrics and the dashboard. Call it before the join."""
-        services, config = self._services, self._context.config
+        config = self._config
         if config.http_bind is None:
             return
         from cache.cluster.monitoring.dashboard import Dashboard
@@ -44,11 +76,11 @@ class Ports:
         from cache.cluster.monitoring.prometheus import exposition
 
         async def metrics() -> str:
-            return exposition([services.monitoring.readings()])
+            return exposition([self._monitoring.readings()])
 
-        observer = self._context.observer()
+        observer = self._observer()
         pages = Dashboard(
-            config.cluster_name, observer, self._review, lambda: services.work_link.board
+            config.cluster_name, observer, self._review, lambda: self._work_link.board
         )
         self._http = HttpPort(
             token=config.http_token,
@@ -58,16 +90,15 @@ class Ports:
             changes=pages.changes,
         )
         self.http_address = await self._http.start(config.http_bind)
-        services.monitoring.stopwatch.start(math.inf)
+        self._monitoring.stopwatch.start(math.inf)
 
     async def open_resp(self) -> None:
         """Serve Redis clients. Call it once the member serves."""
-        context = self._context
-        if context.config.resp_bind is not None:
+        if self._config.resp_bind is not None:
             from cache.cluster.resp.server import RespServer
 
             self._resp = RespServer(self.resp_state())
-            self.resp_address = await self._resp.start(context.config.resp_bind)
+            self.resp_address = await self._resp.start(self._config.resp_bind)
         self._has_joined = True
 
     def resp_state(self) -> Shared:
@@ -76,30 +107,30 @@ class Ports:
         from cache.cluster.resp.keyspace import Keyspace
         from cache.cluster.resp.topics import Topics
 
-        services, context, store = self._services, self._context, self._context.shelf.store
+        store = self._store
         return Shared(
-            config=context.config,
-            clock=context.environment.clock,
-            metrics=context.metrics,
+            config=self._config,
+            clock=self._clock,
+            metrics=self._metrics,
             keyspace=Keyspace(
-                services.maps,
-                partial(DistributedMap, services.maps),
+                self._maps,
+                partial(DistributedMap, self._maps),
                 lambda: store.files.settings.limit,
                 is_replicated=True,
             ),
-            stats=services.inspection.stats,
-            topics=Topics(services.backend),
-            backlog=context.rpc.backlog,
+            stats=self._inspection.stats,
+            topics=Topics(self._maps.backend),
+            backlog=self._backlog,
         )
 
     def _why_unready(self) -> str | None:
-        inspection = self._services.inspection
+        inspection = self._inspection
         if not self._has_joined:
             return f"not ready: {inspection.refusal() or 'the member is starting'}"
         return (why := inspection.why_unready()) and f"not ready: {why}"
 
     async def _review(self, action: str, name: str) -> object:
-        if (gate := self._services.gate) is None:
+        if (gate := self._gate) is None:
             raise ConfigError('admit="all": nodes join without approval; set admit="ask" on all')
         if not self._has_joined:
             raise ClosedError("the member is starting")

@@ -122,10 +122,32 @@ class Services:
             clock=clock,
             metrics=context.metrics,
         )
-        self.monitoring = Monitoring(self)
-        self.ports = Ports(self)
+        self.monitoring = Monitoring(
+            environment=context.environment,
+            metrics=context.metrics,
+            scope=context.scope,
+            rpc=rpc,
+            membership=membership,
+            placement=placement,
+            replication=self.replication,
+            server=self.server,
+            backend=self.backend,
+            inspection=self.inspection,
+        )
         self.work_link = WorkLink(config, context.environment, rpc, membership, self.consistent)
         self.gate = self._gate() if config.admit == "ask" else None
+        self.ports = Ports(
+            maps=self.maps,
+            store=shelf.store,
+            clock=clock,
+            metrics=context.metrics,
+            backlog=rpc.backlog,
+            inspection=self.inspection,
+            monitoring=self.monitoring,
+            observer=context.observer,
+            work_link=self.work_link,
+            gate=self.gate,
+        )
         Gateway(
             rpc=rpc,
             map_of=lambda name: DistributedMap(self.maps, name),

@@ -188,7 +188,7 @@ class _Spans:
         call = rpc.call
 
         def traced(to: Address, request: Request, **options: Any) -> asyncio.Future[Reply]:
-            span, request = self.send(to, request)
+            span, request = self._send(to, request)
             response = call(to, request, **options)
             if span is not None:
                 _end_with(span, response)
@@ -203,11 +203,15 @@ class _Spans:
 
         async def traced() -> Lines:
             plain = await lines()
-            return _TracedLines(plain, self) if trace.get_current_span().is_recording() else plain
+            return (
+                _TracedLines(plain, self._send)
+                if trace.get_current_span().is_recording()
+                else plain
+            )
 
         backend.lines = traced  # type: ignore[method-assign]  # Only this backend pays.
 
-    def send(self, to: Address, request: Request) -> tuple[trace.Span | None, Request]:
+    def _send(self, to: Address, request: Request) -> tuple[trace.Span | None, Request]:
         """Return the span of a request, if it gets one, and what to send in its place."""
         if type(request) not in TRACED or not trace.get_current_span().is_recording():
             return None, request
@@ -237,15 +241,17 @@ class _Spans:
 class _TracedLines(PlainLines):
     """`Lines` for one traced call."""
 
-    def __init__(self, lines: Lines, spans: _Spans) -> None:
+    def __init__(
+        self, lines: Lines, send: Callable[[Address, Request], tuple[trace.Span | None, Request]]
+    ) -> None:
         self._lines = lines
-        self._spans = spans
+        self._send = send
 
     async def call(self, address: Address, request: Request, timeout: float) -> Any:
         return (await self.exchange([(address, request)], timeout))[0]
 
     async def exchange(self, requests: Requests, timeout: float, **options: Any) -> Sequence[Any]:
-        sent = [(address, *self._spans.send(address, request)) for address, request in requests]
+        sent = [(address, *self._send(address, request)) for address, request in requests]
         replies: Sequence[Any] = [None] * len(sent)
         try:
             replies = await self._lines.exchange(

@@ -51,7 +51,7 @@ class _Event:
     ended_at: float | None = None
 
 
-class History:
+class EventHistory:
     """Records the events of one member."""
 
     def __init__(

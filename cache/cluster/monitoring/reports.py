@@ -8,15 +8,18 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from xxhash import xxh3_64_hexdigest
 
+from cache.cluster.calls.member import MemberBackend
+from cache.cluster.calls.serving import Server
+from cache.cluster.environment import Environment
 from cache.cluster.ids import MemberId, member_name
-from cache.cluster.inspection import UNFINISHED
+from cache.cluster.inspection import UNFINISHED, Inspection
+from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.census import Census, MapCensus, take_census
 from cache.cluster.monitoring.figures import Figures
-from cache.cluster.monitoring.history import History
+from cache.cluster.monitoring.history import EventHistory
 from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.readings import COUNTERS
 from cache.cluster.monitoring.report_types import (
@@ -27,31 +30,45 @@ from cache.cluster.monitoring.report_types import (
     ViewReport,
 )
 from cache.cluster.monitoring.stopwatch import Stopwatch
+from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table, version_of
+from cache.cluster.replication.service import Replication
+from cache.cluster.scope import Scope
+from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CacheError, UnavailableError
+from cache.metrics import Metrics
 from cache.store.counts import Calls
 from cache.store.policies import HIDDEN
-
-if TYPE_CHECKING:
-    from cache.cluster.services import Services
 
 
 class Monitoring:
     """Adds the reports for monitoring to those of `Inspection`, and the engine's readings to the metrics."""
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
-        self._context = context = services.context
-        self._placement = placement = services.placement
-        self._inspection = services.inspection
-        self._replication = replication = services.replication
-        clock, meter = context.environment.clock, Meter()
-        run = replication.replicas.run
-        self._figures = Figures(context.config, context.shelf.store, run, self._census, meter)
-        self._history = History(services.membership, placement, replication.healer, clock)
-        self.stopwatch = Stopwatch(
-            meter, self._look, services.server, context.rpc, clock, context.scope
-        )
+    def __init__(
+        self,
+        *,
+        environment: Environment,
+        metrics: Metrics,
+        scope: Scope,
+        rpc: RpcEndpoint,
+        membership: MembershipService,
+        placement: Placement,
+        replication: Replication,
+        server: Server,
+        backend: MemberBackend,
+        inspection: Inspection,
+    ) -> None:
+        self._environment = environment
+        self._metrics = metrics
+        self._membership = membership
+        self._placement = placement
+        self._replication = replication
+        self._backend = backend
+        self._inspection = inspection
+        clock, meter, replicas = environment.clock, Meter(), replication.replicas
+        self._figures = Figures(backend.config, replicas.store, replicas.run, self._census, meter)
+        self._history = EventHistory(membership, placement, replication.healer, clock)
+        self.stopwatch = Stopwatch(meter, self._look, server, rpc, clock, scope)
         self._calls: dict[str, Calls] = {}
         """The calls of this process. Workers add theirs to the store."""
         self._counts = Counter[str]()
@@ -60,7 +77,7 @@ class Monitoring:
         self._taken_at = -math.inf
         placement.subscribe(self._on_table)
         replication.listeners.append(self._on_tick)
-        context.metrics.include(self._readings)
+        metrics.include(self._readings)
 
     def report(self, what: str) -> object:
         """Return the report that `what` names; see `Node.inspect`."""
@@ -102,7 +119,7 @@ class Monitoring:
             self._take_calls()
 
     def _take_calls(self) -> None:
-        for name, calls in self._services.backend.tally.take().items():
+        for name, calls in self._backend.tally.take().items():
             if HIDDEN not in name:
                 self._calls[name] = calls.plus(self._calls.get(name, Calls()))
 
@@ -123,19 +140,18 @@ class Monitoring:
         table, replication = self._placement.table, self._replication
         return {
             **self._counts,
-            **self._services.backend.near.readings(),
             **self._figures.readings(self._census()),
             "partitions.serving": int(not self._inspection.refusal()),
             "partitions.under_replicated": table.under_replicated(),
             "repair.keys_sent": replication.replicas.copied,
             "replication.lagging": len(self._lagging),
             "replication.partitions_owned": len(replication.owner.leads),
-            "router.retries": self._services.backend.retries,
+            "router.retries": self._backend.retries,
         }
 
     def readings(self) -> MetricsReport:
         """Return all counters and gauges. This does not start the stopwatch."""
-        gauges = {name: float(one) for name, one in self._context.metrics.snapshot().items()}
+        gauges = {name: float(one) for name, one in self._metrics.snapshot().items()}
         # Some counters are created by their first event, which `increase` would miss without a 0 before it.
         counters = {name: gauges.pop(name, 0.0) for name in COUNTERS}
         return {
@@ -149,8 +165,8 @@ class Monitoring:
     # -- reports -------------------------------------------------------------------------------
 
     def _view(self) -> ViewReport:
-        config, table, me = self._context.config, self._placement.table, self._placement.member
-        live = {one.id: one for one in self._services.membership.members()}
+        config, table, me = self._backend.config, self._placement.table, self._placement.member
+        live = {one.id: one for one in self._membership.members()}
         if me not in live:
             raise UnavailableError("the member has left the cluster")
         staying = sum(one.holds_data and not one.leaving for one in live.values())
@@ -158,7 +174,7 @@ class Monitoring:
         held = [sum(holder in live for holder in row.replicas) for row in table.rows]
         with_workers = {seat.id for seat in table.seats if seat.has_workers}
         return {
-            "now": self._context.environment.clock.wall(),
+            "now": self._environment.clock.wall(),
             "cluster": config.cluster_name,
             "seen_by": member_name(me),
             "version": sys.modules["cache"].__version__,  # An import would form a circle.
@@ -191,7 +207,7 @@ class Monitoring:
         return {
             **self._figures.sample(),
             "name": status["name"],
-            "pid": self._context.environment.pid(),
+            "pid": self._environment.pid(),
             "uptime": status["uptime"],
             "unfinished": {name: status[name] for name in UNFINISHED if status[name]},
             "dropped": self._history.dropped(),

@@ -187,11 +187,6 @@ class NearCaches:
         self.latest: deque[Copies] = deque(maxlen=UNUSED_MAX)
         """Keeps them beyond their handles. It is empty if the backend has never had one."""
 
-    def readings(self) -> dict[str, int]:
-        """Return the sums of `Copies.counts`, by the names of their metrics."""
-        counts = [one.counts() for one in list(self._by_name.values())]
-        return {f"near.{name}": sum(one[name] for one in counts) for name in COUNTS}
-
     def of(self, name: str, settings: NearCache) -> Copies:
         """Return the near cache of a map, or raise `ConfigError` if it has other settings."""
         if not isinstance(settings, NearCache):
