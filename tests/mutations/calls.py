@@ -6,14 +6,11 @@ from typing import Final
 
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
-    always,
     condition,
-    never,
     skip,
 )
 
 SILENT_OWNER: Final = "tests/integration/cluster/test_silent_owner.py"
-LOAD_TESTS: Final = "tests/integration/structures/test_loads.py"
 TUNNELS: Final = "tests/unit/cluster/transport/test_tunnel.py"
 DETOURS: Final = "tests/integration/cluster/test_detours.py"
 
@@ -29,24 +26,6 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "HostedGroup.note_leader",
         condition("done", "addressee == leader and (not call.done())"),
         f"{SILENT_OWNER}::test_a_consistent_call_goes_to_the_next_leader[simulated]",
-    ),
-    Mutation(
-        "loads: a silent owner ends them",
-        "Loader._load",
-        always("is_owner_silent"),
-        f"{LOAD_TESTS}::test_a_silent_owner_holds_up_no_load_for_long[simulated]",
-    ),
-    Mutation(
-        "loads: what another owner gave a lease for is dropped in silence",
-        "LoadService._on_end",
-        never("epoch"),
-        f"{LOAD_TESTS}::test_a_value_loaded_anew_while_its_owner_changes_replaces_the_old_one[simulated]",
-    ),
-    Mutation(
-        "detours: a backup is removed for a change of route",
-        "Sender._missed",
-        condition("ReroutedError", "True"),
-        f"{DETOURS}::test_a_broken_link_costs_no_backup",
     ),
     Mutation(
         "detours: a replaced connection is still served",

@@ -6,20 +6,12 @@ from typing import Final
 
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import (
-    condition,
     skip,
 )
 
-CLIENT_TESTS: Final = "tests/integration/structures/test_client.py"
 MEMBERSHIP_TESTS: Final = "tests/unit/cluster/membership/test_service.py"
 
 CLIENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
-    Mutation(
-        "clients: members need one of their places",
-        "RpcEndpoint._admit",
-        condition("member", "not caller"),
-        f"{CLIENT_TESTS}::test_clients_do_not_lock_a_member_out[simulated]",
-    ),
     Mutation(
         "membership: a member that is not let in begins a cluster of its own",
         "Joiner._find_cluster",

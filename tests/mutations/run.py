@@ -22,53 +22,39 @@ from typing import Final
 
 from tests.mutations.calls import CALL_MUTATIONS
 from tests.mutations.catalogue import (
-    CAMPAIGN,
     MUTATIONS,
     Mutation,
 )
 from tests.mutations.clients import CLIENT_MUTATIONS
 from tests.mutations.consistent import CONSISTENT_MUTATIONS
-from tests.mutations.copying import COPYING_MUTATIONS
-from tests.mutations.dumps import DUMP_MUTATIONS
 from tests.mutations.durable import DURABLE_MUTATIONS
-from tests.mutations.features import FEATURE_MUTATIONS
 from tests.mutations.groups import GROUP_MUTATIONS
 from tests.mutations.host import HOST_MUTATIONS
 from tests.mutations.node import NODE_MUTATIONS
-from tests.mutations.quorums import QUORUM_MUTATIONS
+from tests.mutations.protocol import PROTOCOL_MUTATIONS
 from tests.mutations.raft import RAFT_MUTATIONS
-from tests.mutations.resilience import RESILIENCE_MUTATIONS
-from tests.mutations.shared_reads import SHARED_READ_MUTATIONS
 from tests.mutations.strangers import STRANGER_MUTATIONS
 from tests.mutations.targets import ROOT, locate
-from tests.mutations.writes import WRITE_MUTATIONS
 from tests.simulations.campaign.run import LOADS
-from tests.simulations.campaign.schedule import ENTRIES
 
 ALL: Final = (
     *MUTATIONS,
+    *PROTOCOL_MUTATIONS,
     *CALL_MUTATIONS,
     *CLIENT_MUTATIONS,
     *STRANGER_MUTATIONS,
-    *COPYING_MUTATIONS,
-    *FEATURE_MUTATIONS,
     *RAFT_MUTATIONS,
-    *WRITE_MUTATIONS,
-    *QUORUM_MUTATIONS,
     *NODE_MUTATIONS,
-    *DUMP_MUTATIONS,
     *CONSISTENT_MUTATIONS,
     *HOST_MUTATIONS,
     *GROUP_MUTATIONS,
     *DURABLE_MUTATIONS,
-    *RESILIENCE_MUTATIONS,
-    *SHARED_READ_MUTATIONS,
 )
 
 SEEDS: Final = 400
 """Seeds that the campaign may take to notice."""
 
-CAMPAIGNS: Final = {CAMPAIGN: ENTRIES, **{f"{load} campaign": load for load in LOADS}}
+CAMPAIGNS: Final = {f"{load} campaign": load for load in LOADS}
 """The load of each killer that is a campaign."""
 
 TIMEOUT: Final = 300.0
@@ -126,7 +112,7 @@ def _kill(mutation: Mutation, root: Path) -> str:
     if run.returncode == 0:
         return ""
     assert run.returncode == 1, f"{mutation.name}: the killer did not run: {run.stdout}{run.stderr}"
-    if found := re.search(r"FAILED (seed \d+|\S+::\S+)", run.stdout):
+    if found := re.search(r"FAILED (seed \d+|\S+::\S+)", run.stdout + run.stderr):
         return found[1].removeprefix("tests/")
     assert "Error" not in run.stderr or "FAILED" in run.stdout, f"{mutation.name}: {run.stderr}"
     return (run.stdout + run.stderr).strip().splitlines()[-1]

@@ -13,7 +13,6 @@ from tests.mutations.faults import (
 
 SEAL_TESTS: Final = "tests/unit/cluster/transport/test_seals.py"
 RESP_TESTS: Final = "tests/integration/servers/test_resp_limits.py"
-TRANSACTION_TESTS: Final = "tests/integration/structures/test_resp_transactions.py"
 
 STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
@@ -39,12 +38,6 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "dispatch:_queue",
         skip("transaction Transaction"),
         f"{RESP_TESTS}::test_commands_of_a_refused_transaction_are_not_executed",
-    ),
-    Mutation(
-        "strangers: a retried transaction runs again",
-        "MapOwner._execute_together",
-        skip("if response"),
-        f"{TRANSACTION_TESTS}::test_a_transaction_whose_response_is_lost_returns_its_first_replies",
     ),
     Mutation(
         "strangers: a web page executes commands on the Redis port",

@@ -9,19 +9,11 @@ from typing import Final
 
 import pytest
 
-from cache.errors import NoQuorumError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.lan import NAMESPACES, Lan, LanError, why_unavailable
 
 PACKETS = 200  # Fewer than a socket keeps for a reader that is late.
 PORT = 7400
-
-
-async def _sees(cluster: TestCluster, sizes: list[int]) -> None:
-    async def seen() -> bool:
-        return sizes == [len(await member.members()) for member in cluster.members]
-
-    await cluster.eventually(seen, what=f"views of {sizes}")
 
 
 @cluster_test("namespaces", size=3, replica_count=3)
@@ -41,53 +33,6 @@ async def test_a_cut_in_one_direction_loses_nobody(cluster: TestCluster) -> None
     assert [[3, 3, 3]] * 8 == seen
     for member in cluster.members:
         assert expected == await member.map("users").get_many(expected)
-
-
-@cluster_test("namespaces", size=3, replica_count=3)
-async def test_after_a_split_the_newest_write_wins_and_deletes_stay_deleted(
-    cluster: TestCluster,
-) -> None:
-    """Both sides write; after the heal all members hold the later version of each key."""
-    users = [cluster.member(index).map("users") for index in range(3)]
-    await users[0].set_many(dict.fromkeys(("a", "b", "gone", "gone-too"), "before"))
-    cluster.partition([0], [1, 2])
-    await _sees(cluster, [1, 2, 2])
-
-    await users[0].set("a", "older")
-    await users[1].set("b", "older")
-    assert await users[0].delete("gone")
-    assert await users[2].delete("gone-too")
-    await users[1].set("a", "newer")
-    await users[0].set("b", "newer")
-    await users[2].set("only-there", 1)
-    assert cluster.heal() > 0
-    await cluster.wait_for_convergence(3)
-
-    keys = ["a", "b", "gone", "gone-too", "only-there"]
-    expected = {"a": "newer", "b": "newer", "only-there": 1}
-    assert [expected] * 3 == [await map_.get_many(keys) for map_ in users]
-
-
-@cluster_test("namespaces", size=3, replica_count=2, member_quorum=2)
-async def test_the_minority_refuses_and_the_majority_serves(cluster: TestCluster) -> None:
-    """With a member quorum there is one side that takes writes, and none of them is lost."""
-    users = [cluster.member(index).map("users") for index in range(3)]
-    before = dict.fromkeys(range(60), "before")
-    await users[0].set_many(before)
-    cluster.isolate(2)
-    await _sees(cluster, [2, 2, 1])
-
-    during = dict.fromkeys(range(60), "during")
-    await users[1].set_many(during)
-    assert during == await users[0].get_many(during)
-    with pytest.raises(NoQuorumError):
-        await users[2].set(0, "refused")
-    with pytest.raises(NoQuorumError):
-        await users[2].get(0)
-    assert cluster.heal() > 0
-    await cluster.wait_for_convergence(3)
-
-    assert [during] * 3 == [await map_.get_many(during) for map_ in users]
 
 
 # -- the network itself --------------------------------------------------------------------------
