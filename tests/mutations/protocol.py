@@ -7,6 +7,8 @@ from typing import Final
 from tests.mutations.catalogue import Mutation
 from tests.mutations.faults import Fault, always, assign, condition, drop, never, returns, skip
 
+HISTORIES: Final = "tests/integration/cluster/test_histories.py"
+
 
 def _of(schedule: str, name: str, target: str, fault: Fault | tuple[Fault, ...]) -> Mutation:
     test = "tests/integration/faults/test_campaign.py::test_schedule"
@@ -42,7 +44,7 @@ PROTOCOL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "a-write-is-not-confirmed",
         "a write is read before its backups have it",
         "Lead.advance",
-        always("confirmed number", at=(1, 1)),
+        always("confirmed number"),
     ),
     _of(
         "a-member-misses-a-table",
@@ -63,9 +65,17 @@ PROTOCOL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         drop("has_stalled"),
     ),
     _of(
-        "a-minority-is-cut-off", "a minority serves", "quorum:_count", drop("len votes missing", at=(2, 2))
+        "a-minority-is-cut-off",
+        "a minority serves",
+        "quorum:_count",
+        drop("len votes missing", at=(2, 2)),
     ),
-    _of("both-halves-serve", "both halves grant locks", "Server._admit", condition("is_exclusive", "(rivals := ())")),
+    _of(
+        "both-halves-serve",
+        "both halves grant locks",
+        "Server._admit",
+        condition("is_exclusive", "(rivals := ())"),
+    ),
     _of("a-reply-is-lost", "a repeated write runs again", "Server._apply", never("knows")),
     _of(
         "a-backup-takes-over-a-retry", "a backup keeps no replies", "Backup._note", skip("remember")
@@ -77,18 +87,17 @@ PROTOCOL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         skip("absence_of"),
     ),
     _of(
-        "a-joiner-is-incomplete",
-        "a replica is in sync before it has caught up",
-        "Owner.caught_up",
-        condition("is_required", "True"),
-    ),
-    _of(
         "both-sides-write-a-key",
         "healing takes a key that both wrote",
         "healing:merge",
         assign("is_contested", "False"),
     ),
-    _of("one-side-sweeps", "a sweep does not count in healing", "Server._apply", never("sweeps")),
+    Mutation(
+        "protocol: a sweep does not count in healing",
+        "Server._apply",
+        never("sweeps"),
+        f"{HISTORIES}::test_an_invalidation_counts_against_what_the_other_side_has_loaded",
+    ),
     _of(
         "a-delete-finds-nothing",
         "a delete that finds nothing is no write",

@@ -15,7 +15,7 @@ from cache.testing.history import Outcome, Recorder
 
 HOSTS = 3
 KEYS = 8
-PACE = 0.002
+PACE = 0.005
 
 
 def main(url: str, index: str, history: str) -> None:
@@ -38,8 +38,8 @@ def main(url: str, index: str, history: str) -> None:
                 outcomes.append(call("delete", own, value, partial(shop.delete, own)))
             else:
                 outcomes.append(call("set", own, value, partial(shop.set, own, value)))
-            for key in (f"{host}-{number}" for host in range(HOSTS)):
-                outcomes.append(call("get", key, None, partial(shop.get, key)))
+            keys = [f"{host}-{number}" for host in range(HOSTS)]
+            outcomes += [call("get", key, None, partial(shop.get, key)) for key in keys]
         if all(outcomes):
             print("w" if _is_whole(shop) else ".", end="", flush=True)  # noqa: T201
 

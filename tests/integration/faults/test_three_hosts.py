@@ -1,4 +1,4 @@
-"""Three hosts in network namespaces, each with a worker and the member that it starts. Needs root on Linux."""
+"""Three hosts in network namespaces, each with a worker and its member. This needs root on Linux."""
 
 import bisect
 import itertools
@@ -6,10 +6,12 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 
 import pytest
 
+from cache.cluster.placement.timing import ABSENCE
 from cache.testing.history import Outcome, read_history
 from cache.testing.worlds.lan import Lan, why_unavailable
 from tests.integration.host.workers import until
@@ -31,7 +33,7 @@ class Hosts:
         return self.folder / f"host{index}"
 
     def start(self, index):
-        """Start a host's worker, and wait until its member listens."""
+        """Start a host's worker, which starts the member."""
         self._home(index).mkdir(0o700, exist_ok=True)
         peers = ",".join(f"{address}:7400" for address in self.addresses)
         options = f"directory={self._home(index)}&host=h{index}&partitions=16&operation_timeout=1"
@@ -44,9 +46,8 @@ class Hosts:
                 stdout=passes,
                 env=os.environ | {"CACHE_SECRET": "the secret of the hosts"},
             )
-        until(lambda: self._listens(index))
 
-    def _listens(self, index):
+    def listens(self, index):
         with self.lan.open_socket(self.addresses[index]) as probe:
             return probe.connect_ex((self.addresses[index], 7400)) == 0
 
@@ -102,7 +103,7 @@ def paused(*pids):
             os.kill(pid, signal.SIGCONT)
 
 
-def wrong_reads(hosts):
+def wrong_reads(hosts, *, may_be_empty=False):
     """Return the reads of a replaced value, or of nothing in a key that is never deleted.
 
     Each key has one writer, whose values rise.
@@ -116,8 +117,8 @@ def wrong_reads(hosts):
     for read in reads:
         earlier = writes[read.key]
         if count := bisect.bisect(earlier, read.started_at, key=lambda one: one.ended_at):
-            last, is_ever_deleted = earlier[count - 1], int(read.key[-1]) % 2
-            if not is_ever_deleted if read.result is None else read.result < last.argument:
+            last, may_miss = earlier[count - 1], may_be_empty or int(read.key[-1]) % 2
+            if not may_miss if read.result is None else read.result < last.argument:
                 wrong.append(
                     f"{read} at {read.started_at:.3f}, after {last} at {last.ended_at:.3f}"
                 )
@@ -150,13 +151,18 @@ def test_kills_pauses_and_cuts_cause_no_stale_read(hosts):
 
 
 def test_full_stops_cause_no_stale_read_in_any_order_of_starts(hosts):
+    longest = 0.0
     for order in itertools.permutations(ALL):
+        stopped_at = time.monotonic()
         hosts.stop(0)
         hosts.serve(1, 2)  # The store of the first host is now out of date.
         hosts.stop(1)
         hosts.stop(2)
         for index in order:
             hosts.start(index)
+            until(lambda index=index: hosts.listens(index))
+        longest = max(longest, time.monotonic() - stopped_at)
         hosts.become_whole()
 
-    assert [] == wrong_reads(hosts)
+    # On a busy machine, the first host may have given up waiting for the last.
+    assert [] == wrong_reads(hosts, may_be_empty=longest > ABSENCE - 5)

@@ -1,7 +1,7 @@
 """Random faults over many seeds: `python -m tests.simulations.campaign --seeds 300 --jobs 2`.
 
 Each seed draws a cluster and a schedule of faults, runs them in the simulator, and checks the history.
-A failing seed is shrunk to the fewest faults that still fail, and written to a file that `--replay` runs again.
+A failing seed is shrunk to the fewest faults that still fail, and written to a file for `--replay`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ START: Final = 0.4
 SHORT: Final = 0.4
 LONG: Final = 9.0
 ABSENT: Final = 45.0
-"""Seconds: less than a lease, more than the others need to take over, and more than they wait for a return."""
+"""Seconds: less than a lease, more than a takeover needs, and more than the wait for a return."""
 
 OUTAGES: Final = ("down", "crash", "pause", "split")
 WORLDS: Final = tuple(product((2, 3), (PRIVATE, SHARED)))
@@ -37,10 +37,11 @@ Position = tuple[float, Mapping[str, float]]
 IN_A_WRITE: Final[tuple[Position, ...]] = tuple((0.0, {"rows": n}) for n in (1, 2, 3, 4))
 IN_A_TAKEOVER: Final[tuple[Position, ...]] = (
     (0.0, {}),
+    (0.0, {"reports": 2}),
     *((0.0, {"tables": n}) for n in (1, 2, 3, 5)),
     (LONG - 2, {}),
 )
-"""At once, after each member has stored or taken the next tables, and after the successor's writes."""
+"""At once, after the reports, after each step of the next table, and after the successor's writes."""
 
 
 def _world(size: int, store: int, *faults: Fault, **config: int) -> Schedule:
@@ -81,7 +82,7 @@ def three() -> Iterator[Schedule]:
     """One member is out, a second misses the next table, and the third goes on and stops."""
     kinds = product(("down", "pause"), ("split", "pause", "down"), ("down", "crash"))
     for (a, b, c), (first, second, third), position in product(
-        permutations(range(3)), kinds, IN_A_TAKEOVER[:4]
+        permutations(range(3)), kinds, IN_A_TAKEOVER[:5]
     ):
         yield _world(
             *(3, SHARED),
@@ -92,7 +93,7 @@ def three() -> Iterator[Schedule]:
 
 
 def stops() -> Iterator[Schedule]:
-    """All members stop, with or without their stores. They start in each order, the last one early or late."""
+    """All members stop, with or without their stores, and start in each order. The last may be late."""
     for size, gap, delay in product((2, 3), (0.0, 2.0), (SHORT, ABSENT)):
         for starts, kinds in product(
             permutations(range(size)), product(("down", "crash"), repeat=size)
@@ -107,7 +108,11 @@ def stops() -> Iterator[Schedule]:
 
 def splits() -> Iterator[Schedule]:
     """Both sides serve. A further fault strikes during the split, or at each step of the healing."""
-    positions = ((LONG - 2, {}), *((LONG, {"tables": n}) for n in range(1, 7)))
+    positions = (
+        (LONG - 2, {}),
+        (LONG, {"reports": 3}),
+        *((LONG, {"tables": n}) for n in range(1, 7)),
+    )
     for (size, store), work in product(WORLDS, ("loads", "sweeps", "locks")):
         config = {work: 1, "counters": 0} | ({"member_quorum": 1} if size == 3 else {})
         split = Fault(START, "split", (1,), LONG)

@@ -1,7 +1,7 @@
 """`Callers`: use a cluster through each member and through a client, and record every call.
 
-They are busiest just after a fault or a new table. After each write, they read its key straight from every
-store, as the workers of a host do, even if its member is dead.
+They are busiest just after a fault or a new table. During and after each write, they read its key straight
+from every store, as the workers of a host do, even if its member is dead.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ WORKS: Final = ("entries", "counters", "sweeps", "loads", "expiry", "locks", "to
 """The kinds of work. Each has a map of its name."""
 
 LEASE: Final = 4.0
+UNDER_WAY: Final = 0.00055
+"""Seconds after which a write has most likely reached its owner, but is not confirmed."""
+
 PAUSE_MIN: Final = 0.05
 PAUSE_MAX: Final = 3.0
 
@@ -48,7 +51,8 @@ class Call(Operation):
     tables: list[Table] = field(default_factory=list)
 
     def __str__(self) -> str:
-        return f"{self.map}.{Operation.__str__(self)} by {self.client} at {self.started_at:.3f}-{self.ended_at:.3f}"
+        span = f"{self.started_at:.3f}-{self.ended_at:.3f}"
+        return f"{self.map}.{Operation.__str__(self)} by {self.client} at {span}"
 
 
 class Callers:
@@ -113,6 +117,8 @@ class Callers:
     async def _end(self, call: Call, action: Awaitable[Any], *others: Call) -> Call:
         """Await the action of some calls, and note its outcome."""
         known = len(self._watch.effective)
+        if call.name in ("set", "delete"):
+            asyncio.get_running_loop().call_later(UNDER_WAY, self._read_stores, call.map, call.key)
         outcome, result = Outcome.OK, None
         try:
             result = await action
@@ -124,12 +130,12 @@ class Callers:
         for one in (call, *others):
             one.outcome, one.result, one.ended_at = outcome, result, self._watch.now
             one.tables = list({table.id: table for table in one.tables + later}.values())
-            if one.name != "get" and one.map in ("entries", "sweeps", "loads"):
+            if one.name != "get":
                 self._read_stores(one.map, one.key)
         return call
 
     def _read_stores(self, work: str, key: str) -> None:
-        for host in self._stage.hosts:
+        for host in self._stage.hosts if work in ("entries", "sweeps", "loads") else ():
             if host.shelf is not None and (host.node is not None or self._stage.store == SHARED):
                 self._read_store(host, work, key)
 

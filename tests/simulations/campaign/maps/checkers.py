@@ -75,6 +75,8 @@ class Excuses:
         sides = [side for one in healed for side in one.rows[read.partition].healing]
         if self.kinds & STOPS or any(side.is_blank for side in sides):
             return True  # A log may not reach back to the split.
+        if len({one.branch for one in healed}) > 1:
+            return True  # A healing that is repeated finds what it took on both sides.
         # One write reaches both sides if it is repeated, and a sweep counts against all keys of its map.
         attempts = sum(
             1 + (one.ended_at - one.started_at > 0.01) for one in writes if self.is_in_split(one)

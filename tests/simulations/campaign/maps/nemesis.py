@@ -13,8 +13,8 @@
 | noise, loss | one direction is slow, or loses packets |
 | clock | a host's clocks drift, or its wall clock jumps |
 
-With `tables=N` or `rows=N`, a fault waits until members have stored or taken N more tables, or have changed N
-more rows. So it strikes in the middle of a round or a write.
+With `reports=N`, `tables=N` or `rows=N`, a fault waits until members have made N more reports, have stored or
+taken N more tables, or have changed N more rows. So it strikes in the middle of a round or a write.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ AIM_SECONDS: Final = 6.0
 """The longest wait of a fault for its step."""
 
 NETWORK: Final = ("split", "cut", "noise", "loss", "crash")
-AIMS: Final = ("tables", "rows")
+AIMS: Final = ("reports", "tables", "rows")
 
 
 class Nemesis:

@@ -62,7 +62,7 @@ def _draw_fault(rng: Random, at: float, kind: str, hosts: int) -> Fault:
     if kind == "down" and rng.random() < 0.2:
         settings["fresh"] = 1
     if rng.random() < 0.5:
-        settings[rng.choice(("tables", "tables", "rows"))] = rng.randint(1, 6)
+        settings[rng.choice(("reports", "tables", "tables", "rows"))] = rng.randint(1, 6)
     lasting = 0.0 if kind in ("kill", "drain", "join", "clock") else _draw_lasting(rng)
     return Fault(
         round(at, 3), kind, tuple(rng.sample(range(hosts), counts.get(kind, 1))), lasting, settings

@@ -1,4 +1,4 @@
-"""`Stage`: hosts in the simulator. Unlike in a `TestCluster`, a fault may strike a member during its start."""
+"""`Stage`: hosts in the simulator. Unlike in a `TestCluster`, a fault may strike a starting member."""
 
 from __future__ import annotations
 

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from cache.cluster.ids import MemberId
+from cache.cluster.placement.messages import Report
 from cache.cluster.placement.table import Seat, Table
 from cache.cluster.placement.timing import ABSENCE
 from cache.cluster.services import Services
@@ -76,7 +77,7 @@ class Watch:
     # -- steps ---------------------------------------------------------------------------------
 
     async def steps(self, kind: str, count: int) -> None:
-        """Return at the instant of the next so many `tables` or `rows`."""
+        """Return at the instant of the next so many `reports`, `tables` or `rows`."""
         reached = asyncio.get_running_loop().create_future()
         self._aims.append((kind, self._steps[kind] + count, reached))
         await reached
@@ -94,7 +95,13 @@ class Watch:
 
     def _on_start(self, host: Host, services: Services) -> None:
         services.placement.subscribe(lambda _, table: self._on_effect(host, table))
-        shelf = services.context.shelf
+        shelf, add_news = services.context.shelf, services.replication.add_news
+
+        def on_report(report: Report) -> Report:
+            self._step("reports")
+            return add_news(report)
+
+        services.replication.add_news = on_report  # type: ignore[method-assign]
         if shelf in self._shelves:
             return
         self._shelves.append(shelf)
@@ -264,4 +271,5 @@ def describe(table: Table) -> str:
         f" b{row.born % 1000}{' healing' * len(row.healing)}]"
         for row in table.rows
     )
-    return f"table {table.version} of {table.coordinator[:6]} ({seats}) {rows}{' rivals' * bool(table.rivals)}"
+    rivals = " rivals" * bool(table.rivals)
+    return f"table {table.version} of {table.coordinator[:6]} ({seats}) {rows}{rivals}"
