@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -209,7 +210,9 @@ class ClusterBackend(ABC):
     async def pause(self, lines: Lines, hint: Address | None, began_at: float) -> bool:
         """Look for newer routes, and wait a little without them. Return False once the time is up."""
         routes, waited = self.routes, self.monotonic() - began_at
-        if waited >= self.timeout:
+        if waited >= self.timeout:  # One attempt at a silent owner may use up every call's time.
+            with suppress(CacheError):
+                await self._find_routes(lines, None, self.monotonic() + PAUSE_MAX)
             return False
         self.retries += 1
         await self._find_routes(lines, hint, began_at + self.timeout)
