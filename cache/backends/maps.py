@@ -1,4 +1,4 @@
-"""`Maps`: what the maps of one backend share in a process: its processors, its databases and their flushers."""
+"""`Maps`: what the maps of one backend share in a process: processors, databases and their flushers."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ class Maps:
                 await asyncio.gather(*(one.finish() for one in self.databases.values()))
 
     async def close(self, *, flushes: bool = True) -> None:
-        """Flush queued writes if their databases take them. The others stay queued. Close the backend next."""
+        """Flush the queued writes that their databases take. The others stay. Close the backend next."""
         try:
             if flushes and self._home is not None and self._home.loop and self.writes_databases:
                 with suppress(CacheError):

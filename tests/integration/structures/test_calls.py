@@ -71,11 +71,13 @@ async def test_a_pipeline_keeps_the_order_of_each_key_in_few_round_trips(cluster
     slow_links(cluster, client)
 
     async def work(m):
+        batch = m.namespace("n").pipeline()
+        batch.set("text", "a")
+        batch.incr("text")
+        steps = [(batch.set(key, 1), batch.incr(key), batch.get(key)) for key in KEYS]
         with pytest.raises(BatchError) as failure:
-            async with m.namespace("n").pipeline() as batch:
-                batch.set("text", "a")
-                batch.incr("text")
-                steps = [(batch.set(key, 1), batch.incr(key), batch.get(key)) for key in KEYS]
+            async with batch:
+                pass
         return failure.value.failed, [[one.result() for one in some] for some in steps]
 
     began_at = cluster.now()
