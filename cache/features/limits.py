@@ -7,6 +7,7 @@ from typing import Any
 from cache.codec import decode_value, encode_value
 from cache.features.entries.operations import Edit
 from cache.sliding_window import Verdict, slide
+from cache.store.operation import Seconds
 from cache.store.rows import Rows
 
 
@@ -18,7 +19,7 @@ class Hit(Edit[Verdict], frozen=True):
     """
 
     limit: int
-    window: float
+    window: Seconds
     cost: int
 
     def apply(self, rows: Rows, now: float) -> Verdict:

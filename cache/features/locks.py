@@ -20,7 +20,7 @@ from cache.errors import CacheError, LockLostError, LockTimeoutError, Overloaded
 from cache.features.backend import Backend
 from cache.features.drivers import Timer, is_blocking
 from cache.store.addresses import At
-from cache.store.operation import Operation
+from cache.store.operation import Operation, Seconds
 from cache.store.rows import Rows
 
 LOCKS: Final = "locks:"
@@ -83,7 +83,7 @@ class Acquire(Operation[int], frozen=True):
     """Returns the token if the caller gets the lock, or else 0. A caller that `waits` joins the queue."""
 
     attempt: int
-    lease: float
+    lease: Seconds
     waits: bool
     is_exclusive = True
 
@@ -109,7 +109,7 @@ class RenewLock(Operation[bool], frozen=True):
     """Restarts a lease, and returns whether the caller still held the lock."""
 
     attempt: int
-    lease: float
+    lease: Seconds
     is_exclusive = True
 
     def apply(self, rows: Rows, now: float) -> bool:

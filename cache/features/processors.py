@@ -179,6 +179,9 @@ class GetAll(Operation[tuple[list[Entry | None], float]], frozen=True):
     places: list[At]
     writes = False
 
+    def others(self) -> Sequence[At]:
+        return self.places
+
     def apply(self, rows: Rows, now: float) -> tuple[list[Entry | None], float]:
         return [rows.get(at, now) for at in self.places], now
 
@@ -187,6 +190,9 @@ class Swap(Edit[bool], frozen=True):
     """Makes changes if all keys still have their versions, and returns whether it did."""
 
     steps: list[tuple[At, int | None, Change | None]]
+
+    def others(self) -> Sequence[At]:
+        return [at for at, _, _ in self.steps]
 
     def apply(self, rows: Rows, now: float) -> bool:
         held = [rows.get(at, now) for at, _, _ in self.steps]

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import functools
-from typing import Any, ClassVar, Generic, TypeVar, get_type_hints
+from collections.abc import Sequence
+from typing import Annotated, Any, ClassVar, Generic, TypeVar, get_type_hints
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from cache.store.addresses import At
 from cache.store.rows import Rows
 
 R = TypeVar("R")
+
+Seconds = Annotated[float, Meta(ge=-1e300)]
+"""A duration in an operation. The bound rejects NaN, with which a row would never end."""
 
 
 class Operation(Struct, Generic[R], frozen=True, gc=False, array_like=True, tag=True):
@@ -29,6 +33,10 @@ class Operation(Struct, Generic[R], frozen=True, gc=False, array_like=True, tag=
     """Whether it removes keys that it does not name. The healing of a split must know of that."""
     is_exclusive: ClassVar[bool] = False
     """Whether only one side of a split may run it."""
+
+    def others(self) -> Sequence[At]:
+        """Return the addresses that it reaches besides `at`. An owner refuses those of another partition."""
+        return ()
 
     def result_type(self) -> object:
         """Return the type as which the result is decoded."""

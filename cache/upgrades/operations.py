@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from cache.features.locks import Claim, LockState, write_lock
@@ -10,7 +10,7 @@ from cache.features.queries.handle import AddIndex
 from cache.features.stores.operations import Pending, ReadPending, write_pending
 from cache.features.topics.reliable import RELIABLE, log_of
 from cache.store.addresses import At
-from cache.store.operation import Operation
+from cache.store.operation import Operation, Seconds
 from cache.store.records import PLACE
 from cache.store.rows import Rows
 from cache.upgrades.stored import (
@@ -32,8 +32,11 @@ class Import(Operation[None], frozen=True):
     items: list[tuple[At, Stored]]
     version: int = 0
     """Later versions are above this one, which a database may have seen."""
-    lifetime: float = 0.0
+    lifetime: Seconds = 0.0
     """Seconds in which a late host may bring a copy of one of the writes."""
+
+    def others(self) -> Sequence[At]:
+        return [at for at, _ in self.items]
 
     def apply(self, rows: Rows, now: float) -> None:
         rows.follow_version(self.version)
@@ -60,7 +63,7 @@ class QueueLate(Operation[None], frozen=True):
     """Queues a write of a host that has missed the import, unless it or a later one is known."""
 
     write: StoredWrite
-    lifetime: float
+    lifetime: Seconds
 
     def apply(self, rows: Rows, now: float) -> None:
         at, pending = self.at, ReadPending(self.at).apply(rows, now)

@@ -38,6 +38,9 @@ class Target(ABC):
     async def reset(self) -> None:  # noqa: B027  (most have no state between inputs)
         """Discard all state, so that a failure depends on few inputs."""
 
+    async def close(self) -> None:  # noqa: B027  (most hold nothing)
+        """Release what `reset` has opened."""
+
     def facts(self) -> dict[str, float]:
         """Return measurements for the report."""
         return {}

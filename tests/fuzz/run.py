@@ -27,9 +27,9 @@ import msgspec
 
 from tests.fuzz import seeds
 from tests.fuzz.base import Target
+from tests.fuzz.calls import OperationTarget, RequestTarget
 from tests.fuzz.mutate import Mutation
 from tests.fuzz.packets import ExchangeTarget, PacketTarget
-from tests.fuzz.records import ChangesTarget, ChunkTarget, ReplicaTarget, TableTarget
 from tests.fuzz.streams import FrameTarget, InboundTarget, LinkTarget, SealTarget
 
 CORPUS: Final = Path(__file__).with_name("corpus")
@@ -55,10 +55,8 @@ def all_targets() -> list[Target]:
     return [
         *targets,
         ExchangeTarget(),
-        TableTarget(),
-        ChangesTarget(),
-        ReplicaTarget(),
-        ChunkTarget(),
+        OperationTarget(),
+        RequestTarget(),
     ]
 
 
@@ -145,6 +143,8 @@ class Fuzzer:
             if len(self.failures) >= FAILURES_MAX:
                 break
         self.peak_growth_mib = peak_mib() - baseline
+        for pool in self.pools:
+            await pool.target.close()
         return time.perf_counter() - started_at
 
     async def _feed(self, pool: Pool, data: bytes, *, traced: bool) -> None:
@@ -230,9 +230,12 @@ async def replay(case: bytes, targets: Sequence[Target]) -> None:
     isolate_loop(errors)
     target = next(target for target in targets if target.name == name)
     await target.reset()
-    for data in inputs:
-        target.feed(data)
-    await asyncio.sleep(0)
+    try:
+        for data in inputs:
+            target.feed(data)
+        await asyncio.sleep(0)
+    finally:
+        await target.close()
     if errors:
         raise errors[0]
 

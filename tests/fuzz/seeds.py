@@ -8,23 +8,21 @@ from __future__ import annotations
 
 import types
 import typing
+from collections.abc import Sequence
 from enum import Enum
 from random import Random
 from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
-from cache.cluster.maps.messages import Many, Set, SetMany, Value
 from cache.cluster.membership.messages import MemberRecord
-from cache.cluster.partitions.messages import RowRecord, TableChanges, TableId, TableRecord
-from cache.cluster.replication.messages import CopyEntries, EntryRecord
 from cache.cluster.transport.handshake import Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.messages import Hello
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.out_of_band import OUT_OF_BAND_BYTES_MIN
 from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
 from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
+from cache.store.addresses import At, locate_in_cluster
 
 CLUSTER: Final = "fuzzed"
 SECRET: Final = "a secret of the fuzzed cluster"
@@ -47,7 +45,7 @@ GREETINGS: Final[tuple[type, ...]] = get_args(Greeting)
 PARTS: Final[tuple[type, ...]] = get_args(Part)
 
 
-def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a value of it
+def example(kind: Any, rng: Random) -> Any:  # noqa: PLR0911  # one for each kind of type
     """Return a valid value of a field's type."""
     if get_origin(kind) is typing.Annotated:
         kind = get_args(kind)[0]
@@ -58,12 +56,17 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
         return example(rng.choice(arguments), rng)
     if origin is typing.Literal:
         return rng.choice(arguments)
-    if origin is list:
+    if origin in (list, Sequence):
         return [example(arguments[0], rng) for _ in range(rng.randrange(3))]
+    if origin is frozenset:
+        return frozenset({example(arguments[0], rng)})
+    if kind == At:
+        return locate_in_cluster("m", rng.choice((b"sk", b"sother")))
     if origin is tuple:
         return tuple(example(argument, rng) for argument in arguments if argument is not ...)
     if origin is dict:
         return {example(arguments[0], rng): example(arguments[1], rng)}
+    kind = origin or kind
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return _example_of(kind, rng)
     if isinstance(kind, type) and issubclass(kind, tuple):  # A named tuple.
@@ -75,27 +78,11 @@ def example(kind: Any, rng: Random) -> Any:  # Any: a type expression, and a val
 
 def _example_of(kind: type[msgspec.Struct], rng: Random) -> msgspec.Struct:
     """Return an example that the type's own checks accept (columns of one length)."""
-    if kind is CopyEntries:
-        return copy_entries(rng)
     while True:
         try:
             return kind(*(example(field.type, rng) for field in msgspec.structs.fields(kind)))
         except ValueError:
             continue
-
-
-def copy_entries(rng: Random) -> CopyEntries:
-    """Build a valid `CopyEntries`, whose columns depend on each other too much to match by chance."""
-    counts = [rng.randrange(1, 4) for _ in range(rng.randrange(1, 3))]
-    count = sum(counts)
-
-    def column(kind: Any, size: int = count) -> list[Any]:  # Any: a type, and values of it
-        return [_scalar(kind, rng) for _ in range(size)]
-
-    values = [rng.choice((None, value)) for value in column(bytes)]
-    origins, ttls = column(int, rng.choice((1, count))), column(float, rng.choice((1, count)))
-    keys, hlcs, maps = column(bytes), column(int), column(str, len(counts))
-    return CopyEntries(1, 2, maps, counts, keys, values, hlcs, origins, ttls)
 
 
 def _scalar(kind: object, rng: Random) -> object:
@@ -108,6 +95,7 @@ def _scalar(kind: object, rng: Random) -> object:
         float: FLOATS,
         types.NoneType: (None,),
         None: (None,),
+        Any: (None, 1, "m"),
     }
     return rng.choice(choices[kind])
 
@@ -149,14 +137,9 @@ def _update(number: int, state: int) -> Part:
 def requests(rng: Random) -> list[bytes]:
     """Return frames with every type of request and one-way message, and a heartbeat."""
     told = [encode_frame(frames.ONE_WAY, 0, _encoded(kind, rng)) for kind in NOTICES]
-    apart = [
-        _apart(frames.REQUEST, Set("m", 1, b"k", b"", -1.0, 7), 1),
-        _apart(frames.REQUEST, SetMany("m", [1, 2], [b"a", b"b"], [b"", b""], -1.0, 7), 2),
-    ]
     return [
         *_bodies(frames.REQUEST, REQUESTS, rng),
         *told,
-        *apart,
         encode_frame(frames.PING, 1, b""),
     ]
 
@@ -166,18 +149,7 @@ def replies(rng: Random) -> list[bytes]:
     return [
         *_bodies(frames.REPLY, REPLIES, rng),
         *(encode_frame(frames.PONG, n, b"") for n in (0, 1)),
-        _apart(frames.REPLY, Value(b""), 1),
-        _apart(frames.REPLY, Many([b"", None, b""]), 3),
     ]
-
-
-def _apart(kind: int, message: msgspec.Struct, step: int) -> bytes:
-    """Return the frame of `message`, preceded by out-of-band values for the indexes 0 and `step - 1`."""
-    indexes = sorted({0, step - 1})
-    values = [
-        encode_frame(frames.OUT_OF_BAND, n, bytes([n]) * OUT_OF_BAND_BYTES_MIN) for n in indexes
-    ]
-    return b"".join([*values, encode_frame(kind, 1, msgspec.msgpack.encode(message))])
 
 
 def _bodies(kind: int, types_of: tuple[type, ...], rng: Random) -> list[bytes]:
@@ -234,37 +206,3 @@ def greetings(one: Handshake, two: Handshake) -> bytes:
         turn += [(other, answer) for answer in answers]
         said += answers if to is one else []
     return b"".join(encode_frame(frames.GREETING, 0, body) for body in said)
-
-
-def a_table() -> TableRecord:
-    """Return a table of eight partitions."""
-    return TableRecord(
-        id=TableId(3, IDS[0]),
-        ancestors=[TableId(2, IDS[0]), TableId(1, IDS[1])],
-        members=list(IDS),
-        addresses=list(ADDRESSES),
-        rows=[RowRecord(5, (n % 4, (n + 1) % 4), ((n + 2) % 4,), 0) for n in range(8)],
-    )
-
-
-def tables(rng: Random) -> list[bytes]:
-    """Return tables of eight partitions."""
-    empty = TableRecord(TableId(0, ""), [], [], [], [RowRecord(0, (), (), 0)] * 8)
-    made = [a_table(), empty, *(example(TableRecord, rng) for _ in range(16))]
-    return [msgspec.msgpack.encode(table) for table in made]
-
-
-def table_changes(rng: Random) -> list[bytes]:
-    """Return changes to `a_table`, of none to all of its rows."""
-    base, made = a_table(), []
-    for _ in range(16):
-        places = sorted(rng.sample(range(8), rng.randrange(9)))
-        rows = [RowRecord(6, (n % 3, 3), (), rng.choice((0, 4))) for n in places]
-        table = msgspec.structs.replace(base, id=TableId(4, IDS[0]), rows=rows)
-        made.append(TableChanges(base.id, places, table))
-    return [msgspec.msgpack.encode(changes) for changes in made]
-
-
-def entries(rng: Random) -> list[bytes]:
-    """Return stored entries, tombstones among them."""
-    return [msgspec.msgpack.encode(example(EntryRecord, rng)) for _ in range(40)]

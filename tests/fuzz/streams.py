@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 from itertools import accumulate
 from random import Random
 
+from cache.cluster.calls.messages import Read
 from cache.cluster.config import KIB, LimitsConfig
 from cache.cluster.ids import Address
-from cache.cluster.maps.messages import Get
 from cache.cluster.raft.messages import RaftEnvelope
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog
@@ -81,7 +81,6 @@ class FrameTarget(Target):
             frames.REQUEST: decode_request,
             frames.REPLY: decode_reply,
             frames.ONE_WAY: decode_one_way,
-            frames.OUT_OF_BAND: bytes,
         }
         for decode in decoders.values() if kind not in decoders else [decoders[kind]]:
             try:
@@ -178,8 +177,6 @@ class StreamTarget(Target):
             expect(stream.written_bytes <= GREETINGS_BYTES_MAX, "a stranger was told too much")
         held = connection._parser.held_bytes
         expect(held <= LIMITS.frame_bytes_max + 4, "the parser holds too much")
-        kept = sum(len(value) for _, value in connection._out_of_band)
-        expect(kept <= LIMITS.frame_bytes_max, "too many detached values are kept")
         malformed = self._context.malformed.value - before
         expect(malformed <= 1, "one connection broke the protocol twice")
         expect(connection.ended or not malformed, "a malformed stream goes on")
@@ -263,10 +260,7 @@ class LinkTarget(StreamTarget):
         link.flush()
         if self._established:
             self.greet(link, stream)
-        calls = [
-            link.call(Get("m", 1, b"k", backup=False), 1e9, 0.0, anybody=False)
-            for _ in range(CALLS)
-        ]
+        calls = [link.call(Read("m", 1, [0], ["k"]), 1e9, 0.0, anybody=False) for _ in range(CALLS)]
         link.notify(RaftEnvelope(b"u", "m/1", b""), 0.0)
         outcome = self.deliver(link, stream, data)
         expect(link._arrived_count <= 1, "the peer confirmed what it was not told")

@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 import logging
-import math
 import struct
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from typing import Final
 
-import msgspec
 import pytest
 
-from cache.cluster.replication.messages import EntryRecord
 from cache.cluster.transport.handshake import Handshake, Side, derive_key
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import NEVER
 from cache.cluster.wire.packets import HEADER_BYTES, MemberUpdate, Packet, PacketCodec
 from tests.fuzz import seeds
 from tests.fuzz.base import Target, Violation
 from tests.fuzz.mutate import HUGE_HEADERS, LENGTHS, PacketMutation
 from tests.fuzz.packets import PacketTarget
-from tests.fuzz.records import ReplicaTarget
 from tests.fuzz.run import CORPUS, Fuzzer, all_targets, replay
 from tests.fuzz.streams import FrameTarget, InboundTarget, LinkTarget, StreamTarget
 
@@ -126,22 +121,6 @@ async def test_hostile_bodies_end_a_connection(
     for body in HOSTILE_BODIES:
         assert target.feed(encode_frame(frame, 1, body)).startswith("True")
         assert target.feed(encode_frame(frames.ONE_WAY, 0, body)).startswith("True")
-
-
-@pytest.mark.parametrize("ttl", [math.nan, -math.inf, -1.5])
-def test_times_to_live_below_never_are_refused(ttl: float) -> None:
-    """An entry with a NaN deadline would never expire, because every comparison with NaN is false."""
-    for value in (None, b"v"):
-        record = EntryRecord("m", b"k", value, 1, 1, ttl)
-        assert "not an entry" == ReplicaTarget().feed(msgspec.msgpack.encode(record))
-
-
-@pytest.mark.parametrize("ttl", [NEVER, -0.5, 0.0, 5e-324, 1e308, math.inf])
-def test_other_times_to_live_are_stored(ttl: float) -> None:
-    """Times to live from zero to infinity are stored, and the largest does not overflow."""
-    for value in (None, b"v"):
-        record = EntryRecord("m", b"k", value, 1, 1, ttl)
-        assert ReplicaTarget().feed(msgspec.msgpack.encode(record)).startswith("True")
 
 
 class _Broken(Target):

@@ -240,10 +240,11 @@ class ClusterBackend(ABC):
                 if not await self.pause(lines, None, began_at):
                     raise self.gave_up(None)
 
-    def gave_up(self, error: CacheError | None) -> CacheError:
-        """Return the error of a call whose time is up."""
+    def gave_up(self, error: CacheError | None, *, writes: bool = True) -> CacheError:
+        """Return the error of a call whose time is up. Only one that `writes` can be in doubt."""
         cause = error or "no member serves the key; its replicas may be absent, see `cache members`"
-        kind = OperationTimeoutError if isinstance(error, IndeterminateError) else UnavailableError
+        is_in_doubt = writes and isinstance(error, IndeterminateError)
+        kind = OperationTimeoutError if is_in_doubt else UnavailableError
         return kind(f"gave up after operation_timeout={self.timeout:g} s: {cause}")
 
     # -- reads ---------------------------------------------------------------------------------
@@ -282,7 +283,7 @@ class ClusterBackend(ABC):
                 return values
             if errors or MOVED in outcomes or not has_progress:
                 if not await self.pause(lines, hint, began_at):
-                    raise self.gave_up(errors[0] if errors else None)
+                    raise self.gave_up(errors[0] if errors else None, writes=False)
             reads, hint = self._reads(name, keys, left), None
             requests = [(lane[0], read) for lane, (read, _) in reads.items()]
             replies = await lines.exchange(requests, began_at + self.timeout - self.monotonic())
@@ -382,7 +383,7 @@ class ClusterBackend(ABC):
             try:
                 if not is_due and not await self.pause(lines, hint, began_at):
                     for call in calls:
-                        call.fail(self.gave_up(call.error))
+                        call.fail(self.gave_up(call.error, writes=call.operation.writes))
                     return
             except CacheError as error:
                 for call in calls:

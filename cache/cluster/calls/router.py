@@ -19,7 +19,7 @@ from cache.store.member_rows import scope_of
 SPLITS_MAX: Final = 4096
 
 ITEM_BYTES: Final = 1024
-"""What a key or an operation counts in a message besides its own bytes. This bounds their number."""
+"""The bytes that a key or an operation counts in a message besides its own. They bound their number."""
 
 TARGETS_BYTES_MAX: Final = 16_384 * ITEM_BYTES
 """The bound of the remembered targets, by their sizes. They take about a quarter of that in memory."""

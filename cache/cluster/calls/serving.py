@@ -6,8 +6,10 @@ A response leaves only when all replicas in sync have the records that its opera
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
+
+import msgspec
 
 from cache.clock import Clock
 from cache.cluster.calls.lines import message_bytes
@@ -44,11 +46,14 @@ from cache.errors import (
     ResultLostError,
     UnavailableError,
 )
-from cache.store.addresses import SLOT_SHIFT
+from cache.logs import GuardedLogger
+from cache.store.addresses import SHARD_SHIFT, SLOT_SHIFT, partition_of
 from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
 from cache.store.store import without_store
 from cache.upgrades.operations import Import
+
+logger = GuardedLogger(__name__)
 
 Outcome = bytes | int | Raised
 
@@ -192,6 +197,9 @@ class Server:
             outcome = MOVED
         except CacheError as error:
             outcome = raised(error)
+        except Exception as error:  # The other operations of the message go on.
+            logger.exception("call.failed operation=%s", type(operation).__name__)
+            outcome = raised(ResultLostError(f"internal error: {type(error).__name__}"))
         for lead in leads:
             if lead.confirmed < lead.history.number:
                 lead.waiting.append((lead.history.number, _Held(response)))
@@ -202,11 +210,15 @@ class Server:
         name, part, spot = operation.at
         if not name or not 0 <= spot >> SLOT_SHIFT < 1 << 16:
             raise RemoteProtocolError("an operation with an impossible address")
-        scope = (
-            scope_of(part)
-            if operation.is_wide
-            else [(spot >> SLOT_SHIFT) * self._shelf.count >> 16]
+        scope: Collection[int] = (
+            _scope_of(part) if operation.is_wide else (partition_of(spot, self._shelf.count),)
         )
+        for other in operation.others():
+            if (
+                other[2] >> SHARD_SHIFT != spot >> SHARD_SHIFT
+                or partition_of(other[2], self._shelf.count) not in scope
+            ):
+                raise RemoteProtocolError("an operation reaches beyond its partition")
         if (refusal := self._placement.standing.refusal) is not None:
             raise NoQuorumError(refusal)
         if self._shelf.is_held != (type(operation) is Import):
@@ -319,3 +331,10 @@ class Server:
         ]
         for woken, message in due:
             self._end_watch(woken, message)
+
+
+def _scope_of(part: bytes) -> frozenset[int]:
+    try:
+        return scope_of(part)
+    except (ValueError, msgspec.MsgspecError) as error:
+        raise RemoteProtocolError(f"an operation with an impossible part: {error}") from error

@@ -28,6 +28,7 @@ from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
 from cache.cluster.system import system_environment
 from cache.cluster.transport.names import is_name
+from cache.cluster.transport.tls import client_context
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply, Request
 from cache.entries import UNKNOWN
@@ -86,6 +87,7 @@ class ClientBackend(ClusterBackend):
         self._on_unreachable = on_unreachable or (lambda _: None)
         self._on_first_run = on_first_run
         self._inherited: list[object] = []
+        self._tls = None if config.tls is None else client_context(config.tls)
         super().__init__(config, self._environment.clock.monotonic, self._environment.seed("calls"))
         self.aliases: dict[Address, Address] = {}
         """The addresses at which this process reaches members, if they differ from the advertised ones."""
@@ -93,6 +95,7 @@ class ClientBackend(ClusterBackend):
         self._policies = Policies()
         self._found: tuple[float, list[Address]] = -DISCOVERY_INTERVAL, []
         self._failure: CacheError | None = None
+        self._ranks: dict[Address, float] = {}
         watch(self, ClientBackend._leave_parent)
 
     def __repr__(self) -> str:
@@ -112,6 +115,7 @@ class ClientBackend(ClusterBackend):
         self._sockets = SocketLines(
             self.config,
             self._caller,
+            self._tls,
             is_gone=self._is_gone,
             on_refused=self._on_unreachable,
             relays=self._relays,
@@ -202,6 +206,7 @@ class ClientBackend(ClusterBackend):
     async def _has_lost(self, lines: Lines, address: Address, deadline: float) -> bool:
         """Return whether the cluster has gone on without a member, as another one says."""
         if self.routes is not None and address in self.routes.owners:
+            self._ranks[address] = self.monotonic()
             others = [one for one in self._members() if one != address]
             deadline = min(deadline, self.monotonic() + ASK_TIMEOUT)
             try:
@@ -217,8 +222,11 @@ class ClientBackend(ClusterBackend):
     # -- routes --------------------------------------------------------------------------------
 
     def _members(self) -> list[Address]:
-        members = list(self.routes.members.values() if self.routes else ())
-        return self.random.sample(members, len(members))
+        """Return the members: first those that have responded, and last those that have just failed to."""
+        members, ranks = list(self.routes.members.values() if self.routes else ()), self._ranks
+        return sorted(
+            self.random.sample(members, len(members)), key=lambda one: ranks.get(one, 0.0)
+        )
 
     async def connect(self, timeout: float) -> None:
         """Fetch the routes now.
@@ -236,9 +244,9 @@ class ClientBackend(ClusterBackend):
             if self.routes is None:
                 await self._wait_for_routes(0.05)
 
-    def gave_up(self, error: CacheError | None) -> CacheError:
+    def gave_up(self, error: CacheError | None, *, writes: bool = True) -> CacheError:
         """Return the error of a call whose time is up."""
-        return super().gave_up(error or self._failure)
+        return super().gave_up(error or self._failure, writes=writes and error is not None)
 
     async def _find_routes(self, lines: Lines, hint: Address | None, deadline: float) -> None:
         if self.is_closed:
@@ -267,6 +275,7 @@ class ClientBackend(ClusterBackend):
                 break
             request = FetchRoutes(self.routes.table_id if self.routes else 0)
             reply = await lines.call(address, request, min(left, ASK_TIMEOUT))
+            self._ranks[address] = self.monotonic() if isinstance(reply, CacheError) else -1.0
             if isinstance(reply, (Routes, Done)):
                 self._failure = None
                 if isinstance(reply, Routes) and reply.table_id != (
@@ -297,6 +306,7 @@ class ClientBackend(ClusterBackend):
             routes = replace(
                 routes, members=members, owners=[one and alias(one, one) for one in routes.owners]
             )
+        self._ranks = {one: self._ranks.get(one, 0.0) for one in routes.members.values()}
         self._use(routes)
 
     async def _seeds(self) -> list[Address]:

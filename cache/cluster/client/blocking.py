@@ -22,7 +22,6 @@ from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.sockets import tune
-from cache.cluster.transport.tls import client_context
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.messages import Failure
@@ -52,6 +51,7 @@ class SocketLines(PlainLines):
     Args:
         config: the client's settings.
         caller: this process's id. Each line states it, because loads and subscriptions end with the last.
+        tls: the context for new lines, if they have TLS.
         is_gone: returns whether the cluster has gone on without a silent member.
         on_refused: called with an address at which nobody listens.
         relays: returns the members that could relay a line to one that is out of reach.
@@ -61,6 +61,7 @@ class SocketLines(PlainLines):
         self,
         config: ClusterConfig,
         caller: int,
+        tls: ssl.SSLContext | None,
         *,
         is_gone: Callable[[Address, float], bool],
         on_refused: Callable[[Address], None],
@@ -72,7 +73,7 @@ class SocketLines(PlainLines):
         self._on_refused = on_refused
         self._relays = relays
         self._idle: dict[Address, list[Line]] = {}
-        self._tls: ssl.SSLContext | None = None
+        self._tls = tls
 
     async def call(self, address: Address, request: Request, timeout: float) -> Reply | CacheError:
         """Send one request, and block until its response."""
@@ -201,8 +202,7 @@ class SocketLines(PlainLines):
     ) -> Line:
         with ExitStack() as undo:
             tune(undo.enter_context(sock))
-            if self._config.tls is not None:
-                self._tls = self._tls or client_context(self._config.tls)
+            if self._tls is not None:
                 host = parse_address(relay or address)[0]
                 sock = undo.enter_context(self._tls.wrap_socket(sock, server_hostname=host))
             sock.settimeout(SILENCE)

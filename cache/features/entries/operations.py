@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
 
 from cache.codec import decode_counter, decode_value, encode_value
 from cache.errors import CodecError
 from cache.features.entries.numbers import add
-from cache.store.operation import Operation, R
+from cache.store.addresses import At
+from cache.store.operation import Operation, R, Seconds
 from cache.store.rows import Entry, Rows
 
 
@@ -36,7 +39,7 @@ class Renew(Operation[None], frozen=True):
 class Touch(Operation[bool], frozen=True):
     """Gives an entry a new time to live, and returns whether it is present."""
 
-    ttl: float | None
+    ttl: Seconds | None
 
     def apply(self, rows: Rows, now: float) -> bool:
         if (entry := rows.get(self.at, now)) is not None:
@@ -67,7 +70,7 @@ class Put(Edit[bool], frozen=True):
     """Stores a value, whatever the key holds."""
 
     value: bytes
-    ttl: float | None
+    ttl: Seconds | None
     tags: tuple[str, ...]
 
     def try_alone(self, rows: Rows, now: float) -> bool | None:
@@ -86,7 +89,7 @@ class PutIf(Edit[tuple[bool, bytes | None]], frozen=True):
     """Stores a value if a condition holds. Returns whether it did, and the earlier value."""
 
     value: bytes
-    ttl: float | None
+    ttl: Seconds | None
     tags: tuple[str, ...]
     condition: Condition
     expected: int | bytes | None = None
@@ -131,7 +134,7 @@ class Increment(Edit[int | float | None], frozen=True):
 
     delta: int | float
     initial: int | float | None
-    ttl: float | None
+    ttl: Seconds | None
 
     def try_alone(self, rows: Rows, now: float) -> float | None:
         return rows.change_plain(self.at, self._added, now)
@@ -158,7 +161,10 @@ class Increment(Edit[int | float | None], frozen=True):
 class Edits(Edit[list[Any]], frozen=True):  # Any: the results of the operations
     """Runs edits of one part together."""
 
-    operations: Sequence[Put | Remove]
+    operations: Annotated[Sequence[Put | Remove], Meta(min_length=1)]
+
+    def others(self) -> Sequence[At]:
+        return [one.at for one in self.operations]
 
     def try_alone(self, rows: Rows, now: float) -> list[Any] | None:
         first, *others = self.operations

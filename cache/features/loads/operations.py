@@ -14,7 +14,7 @@ from msgspec.msgpack import Decoder, encode
 from msgspec.structs import replace
 
 from cache.store.addresses import At
-from cache.store.operation import Operation
+from cache.store.operation import Operation, Seconds
 from cache.store.rows import CHANGES_MAX, INVALIDATIONS, LOADS, OUTCOMES, Rows
 
 LEASE: Final = 30.0
@@ -128,7 +128,7 @@ class EndLoad(Operation[bool], frozen=True):
     right: int
     attempt: int
     value: bytes | None = None
-    ttl: float | None = None
+    ttl: Seconds | None = None
     tags: tuple[str, ...] = ()
     stores: bool = False
     error: bytes | None = None

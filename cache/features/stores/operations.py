@@ -22,7 +22,7 @@ from cache.features.entries.operations import Increment, Put, PutIf, Remove
 from cache.features.limits import Hit
 from cache.features.processors import Swap
 from cache.store.addresses import At
-from cache.store.operation import Operation, R
+from cache.store.operation import Operation, R, Seconds
 from cache.store.rows import Entry, Rows
 from cache.store.terms import tag_term
 
@@ -125,13 +125,16 @@ class Stage(Operation[Staged[Any]], frozen=True):
     edit: KeyEdit
     reads: bool
     mode: str | None
-    lease: float
-    delay: float
+    lease: Seconds
+    delay: Seconds
     has_room: bool = True
     """Whether the queue may grow."""
     claim: int = 0
     row: Put | None = None
     """The version of the caller's claim, and the row that it has loaded since, if there is one."""
+
+    def others(self) -> Sequence[At]:
+        return [self.edit.at, *self.edit.others(), *([] if self.row is None else [self.row.at])]
 
     def result_type(self) -> object:
         return cast(Any, Staged)[self.edit.result_type()]
@@ -258,7 +261,7 @@ class Postpone(Operation[bool], frozen=True):
     """Leaves a write that has failed to a later flush. Returns True if it is given up instead."""
 
     version: int
-    seconds: float
+    seconds: Seconds
 
     def apply(self, rows: Rows, now: float) -> bool:
         if (pending := _read(rows, self.at, now)) is None or pending.holder != rows.caller:
@@ -292,7 +295,7 @@ class Take(Operation[dict[bytes, Pending]], frozen=True):
     """Holds and returns up to `limit` of a part's writes that nobody holds, by key, the longest due first."""
 
     limit: int
-    lease: float
+    lease: Seconds
     retries_early: bool
     """Whether a write that has failed is taken before it is due. Any other write always is."""
     is_wide = True

@@ -1,62 +1,46 @@
 """Thousands of concurrent calls succeed, and cost no member."""
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 
-from cache.cluster import DistributedMap, GossipConfig, LimitsConfig, Node
-from cache.cluster.routing.pacing import UNPACED_MAX
-from cache.testing import TestCluster, run_cluster
-
-pytestmark = [pytest.mark.sim, pytest.mark.slow]
-
-Map = DistributedMap[Any]  # Any: numbers
+from cache.cluster import ClusterClient, ClusterConfig, LimitsConfig, Node
+from cache.testing import run_cluster
 
 
-async def pipeline(shop: Map, key: int) -> None:
+async def pipeline(shop, key):
     async with shop.pipeline() as queued:
         queued.set(key, 1)
 
 
-CALLS: dict[str, Callable[[Map, int], Awaitable[object]]] = {
+CALLS = {
     "set": lambda shop, key: shop.set(key, 1),
-    "incr": lambda shop, key: shop.incr(key),
-    "get_and_set": lambda shop, key: shop.get_and_set(key, 1),
     "set_many": lambda shop, key: shop.set_many({key: 1}),
     "pipeline": pipeline,
-    "get_or_set": lambda shop, key: shop.get_or_set(key, lambda: 1),
 }
 
 
+@pytest.mark.sim
 @pytest.mark.parametrize("name", CALLS)
-def test_a_burst_of_writes_lets_the_event_loop_run(name: str) -> None:
-    """A lone member responds without suspending, so its size shows how many calls have started."""
-    count = 3 * UNPACED_MAX
-
-    async def burst(node: Node) -> None:
+def test_a_member_serves_its_own_burst_over_several_turns(name):
+    async def burst(node):
         shop = node.map("shop")
-        calls = [asyncio.ensure_future(CALLS[name](shop, key)) for key in range(count)]
+        calls = [asyncio.ensure_future(CALLS[name](shop, key)) for key in range(3000)]
         await calls[0]
 
         assert not calls[-1].done()
         await asyncio.gather(*calls)
-        assert count == await shop.size()
+        assert len(calls) == await shop.size()
 
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.member(0).run(burst)
-
-    run_cluster(scenario, size=1, partition_count=8)
+    run_cluster(lambda cluster: cluster.member(0).run(burst), size=1, partition_count=8)
 
 
+@pytest.mark.sim
 @pytest.mark.parametrize("name", ["clear", "invalidate_tags"])
-def test_a_removal_waits_for_the_burst_before_it(name: str) -> None:
-    async def burst(node: Node) -> None:
+def test_a_removal_follows_the_burst_before_it(name):
+    async def burst(node):
         shop = node.map("shop")
-        writes = [shop.set(key, 1, tags=["all"]) for key in range(3 * UNPACED_MAX)]
+        writes = [shop.set(key, 1, tags=["all"]) for key in range(3000)]
 
         await asyncio.gather(
             *writes, shop.clear() if name == "clear" else shop.invalidate_tags("all")
@@ -64,46 +48,58 @@ def test_a_removal_waits_for_the_burst_before_it(name: str) -> None:
 
         assert 0 == await shop.size()
 
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.member(0).run(burst)
-
-    run_cluster(scenario, size=1, partition_count=8)
+    run_cluster(lambda cluster: cluster.member(0).run(burst), size=1, partition_count=8)
 
 
-def test_a_close_lets_an_earlier_burst_finish() -> None:
-    count = 3 * UNPACED_MAX
-
-    async def burst(node: Node) -> None:
-        calls = [asyncio.ensure_future(node.map("shop").incr("hits")) for _ in range(count)]
+@pytest.mark.sim
+def test_a_close_lets_an_earlier_burst_finish():
+    async def burst(node):
+        calls = [asyncio.ensure_future(node.map("shop").incr("hits")) for _ in range(3000)]
         await asyncio.sleep(0)
 
         await node.close()
 
-        assert list(range(1, count + 1)) == await asyncio.gather(*calls)
+        assert list(range(1, 3001)) == await asyncio.gather(*calls)
 
-    async def scenario(cluster: TestCluster) -> None:
-        await cluster.member(0).run(burst)
-
-    run_cluster(scenario, size=1, partition_count=8)
+    run_cluster(lambda cluster: cluster.member(0).run(burst), size=1, partition_count=8)
 
 
-@pytest.mark.parametrize("name", ["incr", "ttl"])
-def test_the_retries_of_a_burst_do_not_stall_their_member(name: str) -> None:
-    """The link rejects most first attempts. Only the retries of `ttl` are paced."""
-    count = 12_000
+@pytest.mark.sim
+def test_a_burst_on_one_key_counts_each_call_once_although_its_owner_dies():
+    """The limits reject many attempts."""
 
-    async def burst(node: Node) -> set[object]:
-        call = getattr(node.map("shop"), name)
-        return set(await asyncio.gather(*(call("hits") for _ in range(count))))
-
-    async def scenario(cluster: TestCluster) -> None:
+    async def scenario(cluster):
+        client = await cluster.client()
         owner = await cluster.owner_of(cluster.member(0).node.map("shop").partition_of("hits"))
-        caller = 1 - owner
-        cluster.slow(caller, 70e-6)
 
-        results = await cluster.member(caller).run(burst)
+        async def burst(one):
+            return await asyncio.gather(*(one.map("shop").incr("hits") for _ in range(3000)))
 
-        assert (set(range(1, count + 1)) if name == "incr" else {None}) == results
+        counting = asyncio.ensure_future(client.run(burst))
+        await cluster.sleep(0.002)
+        assert not counting.done()
+        await cluster.kill(owner)
 
-    limits = LimitsConfig(in_flight_max=256)
-    run_cluster(scenario, size=2, partition_count=8, gossip=GossipConfig(), limits=limits)
+        assert list(range(1, 3001)) == sorted(await counting)
+
+    run_cluster(scenario, size=3, partition_count=8, limits=LimitsConfig(pending_writes_max=1000))
+
+
+@pytest.mark.slow
+@pytest.mark.sockets
+@pytest.mark.parametrize("caller", ["member", "client"])
+async def test_20000_calls_at_once_succeed(caller):
+    config, keys = ClusterConfig.lan(bind="127.0.0.1:0", operation_timeout=60.0), range(20_000)
+    async with (
+        Node(config) as first,
+        Node(config.with_changes(peers=(first.address,))) as second,
+        ClusterClient([first.address], operation_timeout=60.0) as client,
+    ):
+        shop = (second if caller == "member" else client).map("shop")
+
+        await asyncio.gather(*(shop.set(key, key) for key in keys))
+
+        assert list(keys) == await asyncio.gather(*map(shop.get, keys))
+        assert 2 == len(first.members())
+        await second.abort()
+        await first.abort()

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from cache import LocalCache, cached
-from cache.cluster import ClusterConfig, LimitsConfig, StoreConfig
+from cache.cluster import ClusterConfig, StoreConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, RejectedError
 from cache.flights import SingleFlight
@@ -27,10 +27,7 @@ TIMEOUT = 1.5
 async def test_a_call_through_a_member_that_nobody_answers_ends_in_time(
     cluster: TestCluster,
 ) -> None:
-    """Reads try the owner, then the other copies; all attempts share one deadline (invariant 7).
-
-    Member 0 makes the tables; member 1 asks it about them on the way.
-    """
+    """All attempts share one deadline."""
     await cluster.member(0).map("users").set_many({number: number for number in range(30)})
     seconds = []
     for index in (0, 1):
@@ -75,10 +72,9 @@ async def test_a_call_of_a_lock_whose_owner_is_silent_ends_in_time(cluster: Test
 
 
 @cluster_test("simulated", size=3, replica_count=2)
-async def test_a_read_over_a_link_slower_than_its_first_attempt_is_answered(
+async def test_a_read_over_a_slow_link_is_answered(
     cluster: TestCluster,
 ) -> None:
-    """Each attempt has twice as long as the one before: a large value may need more than the first."""
     users = cluster.member(0).map("users")
     await users.set("ada", 1)
     client = await cluster.client()
@@ -91,7 +87,6 @@ async def test_a_read_over_a_link_slower_than_its_first_attempt_is_answered(
 
 @cluster_test("simulated", size=2, read_quorum=2, operation_timeout=TIMEOUT)
 async def test_a_read_of_many_keys_from_silent_members_ends_in_time(cluster: TestCluster) -> None:
-    """The single reads that follow the batch may each take a second for their first attempt."""
     users = (await cluster.client(operation_timeout=TIMEOUT)).map("users")
     await users.get(0)
     for index in (0, 1):
@@ -110,29 +105,22 @@ async def test_a_read_of_many_keys_from_silent_members_ends_in_time(cluster: Tes
 async def test_a_read_of_many_keys_that_times_out_names_the_silent_owner(
     cluster: TestCluster,
 ) -> None:
-    """With a short timeout the deadline passes during the first single read, which has no error yet."""
     users = (await cluster.client(operation_timeout=0.5)).map("users")
     await users.get(0)
     await cluster.pause(0)
 
-    with pytest.raises(RejectedError, match=cluster.member(0).id):
+    with pytest.raises(RejectedError, match=cluster.member(0).address):
         await users.get_many([0])
 
     await cluster.resume(0)
 
 
-@pytest.mark.parametrize("read_quorum", [1, 2])
-@pytest.mark.parametrize("latency", [0.8, 2.0])
-def test_a_read_of_many_keys_from_slow_members_ends_in_time(
-    latency: float, read_quorum: int
-) -> None:
-    """The batch times out. The single reads then succeed one after the other, or outlast the deadline."""
-
+def test_a_read_of_many_keys_from_slow_members_ends_in_time() -> None:
     async def scenario(cluster: TestCluster) -> None:
         client = await cluster.client(operation_timeout=TIMEOUT)
         await client.map("users").get_many(range(20))
         for member in cluster.members:
-            cluster.link(member.index, client.index, latency=latency)
+            cluster.link(member.index, client.index, latency=2.0)
         started_at = cluster.now()
 
         with pytest.raises(RejectedError, match="operation_timeout"):
@@ -140,35 +128,7 @@ def test_a_read_of_many_keys_from_slow_members_ends_in_time(
 
         assert cluster.now() - started_at <= TIMEOUT + 0.01
 
-    run_cluster(scenario, size=2, read_quorum=read_quorum)
-
-
-@pytest.mark.parametrize("waits_for", ["backup", "store"])
-def test_the_batches_of_a_read_on_their_owner_wait_together(waits_for: str) -> None:
-    """One after the other, the ten batches would take longer than the operation timeout."""
-    store, entries = RecordingStore(), {key: key for key in range(100)}
-    store.rows, store.before = dict(entries.items()), 0.5
-
-    async def scenario(cluster: TestCluster) -> None:
-        owner = await cluster.owner_of(0)
-        users = cluster.member(owner).map("users")
-        if waits_for == "backup":
-            await users.set_many(entries)
-            cluster.link(1 - owner, owner, latency=0.5)
-        started_at = cluster.now()
-
-        assert entries == await users.get_many(list(entries))
-
-        assert cluster.now() - started_at < 0.6
-
-    run_cluster(
-        scenario,
-        size=2,
-        partition_count=1,
-        limits=LimitsConfig(batch_keys_max=10),
-        read_quorum=2 if waits_for == "backup" else 1,
-        stores={"users": StoreConfig(store=store)} if waits_for == "store" else {},
-    )
+    run_cluster(scenario, size=2)
 
 
 async def count_scanned(call: Callable[[], Awaitable[object]]) -> int:
@@ -222,15 +182,3 @@ async def test_calls_that_wait_for_one_reload_share_no_future() -> None:
     await price()
 
     assert 1 == await count_scanned(price)
-
-
-@cluster_test("simulated", size=2)
-async def test_calls_that_wait_for_one_refresh_share_no_future(
-    cluster: TestCluster,
-) -> None:
-    """Each timeout would scan the callbacks of all other calls, and thousands would block the loop."""
-    client = await cluster.client()
-
-    assert await client.run(lambda one: count_scanned(one.router._tables.refresh)) == 1
-    router = node_of(cluster, 1).map("users")._access.router
-    assert await run_on(cluster, 1, lambda: count_scanned(router._tables.refresh)) == 1

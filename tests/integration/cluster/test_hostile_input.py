@@ -12,14 +12,14 @@ from typing import Final
 import msgspec
 import pytest
 
+from cache.cluster.calls.messages import FetchRoutes, Raised, Ran, Read, Run
 from cache.cluster.client.client import member_at
 from cache.cluster.client.messages import Call
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.maps.messages import Get, Set
 from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.node import Node
-from cache.cluster.partitions.messages import FetchTable, PushTable, TableId, TableRecord
+from cache.cluster.replication.messages import Replicate
 from cache.cluster.transport.handshake import (
     Handshake,
     HandshakeState,
@@ -32,7 +32,7 @@ from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_greeting, decode_reply, encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import CODE_BAD_REQUEST, CODE_NOT_OWNER, NEVER, Failure
+from cache.cluster.wire.messages import CODE_BAD_REQUEST, CODE_NOT_OWNER, Failure
 from cache.cluster.wire.packets import (
     HEADER_BYTES,
     NUMBER_FIRST,
@@ -42,6 +42,8 @@ from cache.cluster.wire.packets import (
     Ping,
 )
 from cache.cluster.wire.registry import Request
+from cache.features.entries.operations import Edits, Put
+from cache.store.addresses import locate_in_cluster
 from tests.fuzz.mutate import packet_key, packet_mac
 from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually
 
@@ -114,8 +116,7 @@ def count(node: Node, name: str) -> float:
 
 def state_of(node: Node) -> object:
     """Return everything that input may change: members, table and copies."""
-    copies = {p: copy.digest() for p, copy in node._services.replication.replicas.items()}
-    return node.members(), node.partition_table(), copies
+    return node.members(), node.partition_table().rows, node.inspect("digests")
 
 
 async def greeted(node: Node) -> RawPeer:
@@ -242,8 +243,10 @@ async def test_another_protocol_version_is_refused_with_the_reason(node: Node) -
 async def test_requests_of_a_stranger_change_nothing_and_get_no_answer(node: Node) -> None:
     """The node handles no frame that follows an unauthenticated hello."""
     before = state_of(node)
-    set_key = Set("users", 0, b"k", b"\x01", NEVER, 7)
-    requests = [encode_frame(frames.REQUEST, 1, encode_message(m)) for m in (FetchTable(), set_key)]
+    set_key = Run(7, 1, [(1, 0.0, msgspec.msgpack.encode(Put(AT, b"\x01", None, ())))])
+    requests = [
+        encode_frame(frames.REQUEST, 1, encode_message(m)) for m in (FetchRoutes(0), set_key)
+    ]
     hello = new_hello(
         cluster_name="cache", partition_count=0, member="", address="", nonce=b"n" * 16
     )
@@ -259,47 +262,6 @@ async def test_requests_of_a_stranger_change_nothing_and_get_no_answer(node: Nod
     assert before == state_of(node)
 
 
-async def test_a_time_to_live_that_is_no_number_is_refused(open_node: Node) -> None:
-    """A NaN compares as false with every instant: such an entry would never end."""
-    before = state_of(open_node)
-    body = encode_message(Set("users", 0, b"k", b"\x01", float("nan"), 7))
-    client = await connected(open_node.address)
-    await client.greet(Side.INITIATOR)
-
-    client.write(encode_frame(frames.REQUEST, 1, body))
-
-    await eventually(lambda: client.lost)
-    assert 1 == count(open_node, "rpc.malformed")
-    assert before == state_of(open_node)
-
-
-@pytest.mark.parametrize(
-    "columns",
-    [([0, 1], [b"k"]), ([0], []), ([], [b"k"])],
-)
-async def test_columns_of_different_lengths_are_a_broken_protocol(
-    open_node: Node, columns: tuple[list[int], list[bytes]]
-) -> None:
-    """Judged while decoding: no part of such a batch is applied."""
-    before = state_of(open_node)
-    encode = msgspec.msgpack.encode
-    partitions, keys = columns
-    batches = [
-        [62, "users", partitions, keys, False],  # GetMany
-        [66, "users", partitions, keys, [b"\x01"], NEVER, b"operation"],  # SetMany
-        [67, "users", partitions, keys, b"operation"],  # DeleteMany
-    ]
-
-    for batch in batches:
-        client = await connected(open_node.address)
-        await client.greet(Side.INITIATOR)
-        client.write(encode_frame(frames.REQUEST, 1, encode(batch)))
-        await eventually(partial(_is_lost, client))
-
-    assert len(batches) == count(open_node, "rpc.malformed")
-    assert before == state_of(open_node)
-
-
 @pytest.mark.parametrize(
     "request_",
     [
@@ -310,9 +272,8 @@ async def test_columns_of_different_lengths_are_a_broken_protocol(
         Call("m", "get", b"\x81\x01\x01"),  # a number as a name
         Call("m", "__class__", b"\x80"),
         Call("m" * 1000, "get", b"\x81\xa3key\x01"),
-        Get("m", -1, b"k", backup=False),
-        Get("m", 2**40, b"k", backup=True),
-        PushTable(TableRecord(TableId(5, "z#1"), [], [], [], [])),
+        Read("m", 16, [0], [(b"no key",)]),
+        Replicate(1, 0.0, b"\x90"),
     ],
     ids=lambda request: type(request).__name__,
 )
@@ -332,6 +293,40 @@ async def test_a_senseless_request_is_refused_and_its_connection_goes_on(
     assert failure.code in {CODE_BAD_REQUEST, CODE_NOT_OWNER}
     assert not client.lost
     assert before == state_of(open_node)
+
+
+AT: Final = locate_in_cluster("users", b"sk")
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        b"",
+        NESTED,
+        Put(AT, b"\x01", float("nan"), ()),
+        Put(("", b"sk", AT[2]), b"\x01", None, ()),
+        Put(("users", b"sk", -1), b"\x01", None, ()),
+        Edits(AT, []),
+        Edits(AT, [Put(("users", b"sk", AT[2] ^ 1 << 42), b"\x01", None, ())]),
+    ],
+    ids=lambda one: repr(one)[:60],
+)
+async def test_a_senseless_operation_is_refused_beside_a_good_one(open_node, operation, caplog):
+    body = operation if isinstance(operation, bytes) else msgspec.msgpack.encode(operation)
+    good = msgspec.msgpack.encode(Put(locate_in_cluster("users", b"sgood"), b"\x00v", None, ()))
+    client = await connected(open_node.address)
+    await client.greet(Side.INITIATOR)
+
+    request = Run(7, 1, [(1, 0.0, body), (2, 0.0, good)])
+    client.write(encode_frame(frames.REQUEST, 1, encode_message(request)))
+    await eventually(partial(_has_frames, client, 3))
+
+    reply = decode_reply(client.frames()[2][2])
+    assert isinstance(reply, Ran)
+    assert isinstance(reply.outcomes[0], Raised)
+    assert "RemoteProtocolError" == reply.outcomes[0].kind
+    assert ["good"] == [key async for key in open_node.map("users").scan()]
+    assert "failed" not in caplog.text
 
 
 class Crowd:
@@ -475,13 +470,13 @@ async def test_recorded_packets_of_a_dead_member_change_nothing(node: Node, spoo
 def _record_packets(node: Node) -> list[bytes]:
     """Listen to what a node sends from now on."""
     recorded: list[bytes] = []
-    send = node._rpc._transport.send_packet
+    send = node._services.context.rpc._transport.send_packet
 
     def record(to: Address, payload: bytes) -> None:
         recorded.append(payload)
         send(to, payload)
 
-    node._rpc._transport.send_packet = record  # type: ignore[method-assign]  # a wire tap
+    node._services.context.rpc._transport.send_packet = record  # type: ignore[method-assign]  # a wire tap
     return recorded
 
 

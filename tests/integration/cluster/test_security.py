@@ -95,9 +95,9 @@ async def test_a_tunnel_works_under_tls(issue: Issue) -> None:
     config = ClusterConfig.local(tls=issue(), secret=OLD, partition_count=8)
     async with TestCluster(3, world=SocketsWorld(), config=config) as cluster:
         caller, relay, peer = (member.node for member in cluster.members)
-        tunnel = caller._rpc._dial(peer.address, relay.address)
+        tunnel = caller._services.context.rpc._dial(peer.address, relay.address)
         await eventually(lambda: tunnel.is_open)
-        await caller._rpc.detours._adopt(tunnel)
+        await caller._services.context.rpc.detours._adopt(tunnel)
         items = dict.fromkeys(range(16), b"x" * 200_000)
 
         await caller.map("users").set_many(items)

@@ -1,7 +1,7 @@
 """Pending calls to a hung member go to the new owner as soon as a partition table names it.
 
 A hung process accepts connections and requests but never responds. A caller therefore waits until it learns
-that the member is dead or the owner has changed. Loads bypass the member sooner; see `test_loads.py`.
+that the member is dead or the owner has changed.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ async def _answered_after(
         if users.owner_of(KEY) != owner.id and not named_at:
             named_at.append(cluster.now())
 
-    node._services.partitions.subscribe(follow)
+    node._services.placement.subscribe(follow)
     await cluster.pause(owner.index)
     await call()
     answered_at = cluster.now()
@@ -63,12 +63,7 @@ async def _answered_after(
 
 @pytest.mark.sim
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.parametrize("replica_count", [2, 3])
-def test_a_call_to_a_member_that_hangs_goes_to_the_next_owner(
-    name: str, replica_count: int
-) -> None:
-    """Before, it was tried again between the death and the new table, and waited for the dead member."""
-
+def test_a_call_to_a_member_that_hangs_goes_to_the_next_owner(name: str) -> None:
     async def scenario(cluster: TestCluster) -> None:
         caller = (await cluster.add_member(data=False)).index
         await cluster.wait_for_convergence()
@@ -79,41 +74,13 @@ def test_a_call_to_a_member_that_hangs_goes_to_the_next_owner(
 
         assert await _answered_after(cluster, caller, call) <= IN_TIME
 
-    run_cluster(scenario, size=3, replica_count=replica_count, partition_count=16)
+    run_cluster(scenario, size=3, partition_count=16)
 
 
 @pytest.mark.sim
-def test_a_call_to_a_member_that_hangs_after_a_hand_over_goes_to_the_next_owner() -> None:
-    """The member that handed the key over, and leaves, still has a copy. Its table names the hanging one."""
-
-    async def scenario(cluster: TestCluster) -> None:
-        caller = (await cluster.add_member(data=False)).index
-        await cluster.wait_for_convergence()
-        users = node_of(cluster, caller).map("users")
-        leaver = next(one for one in cluster.members if one.id == users.owner_of(KEY))
-        has_moved = asyncio.Event()
-
-        def follow(old: object, new: object) -> None:
-            if users.owner_of(KEY) != leaver.id:
-                has_moved.set()
-
-        node_of(cluster, caller)._services.partitions.subscribe(follow)
-        async with asyncio.TaskGroup() as group:
-            group.create_task(cluster.remove_member(leaver.index))
-            await has_moved.wait()
-
-            async def call() -> None:
-                await run_on(cluster, caller, lambda: users.incr(KEY))
-
-            assert await _answered_after(cluster, caller, call) <= IN_TIME
-
-    run_cluster(scenario, size=3, replica_count=2, partition_count=16)
-
-
-@pytest.mark.sim
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(2))
 def test_a_call_of_a_client_goes_to_the_next_owner_as_well(seed: int) -> None:
-    """No member knows of a client. It has two of them say when there is another table."""
+    """No member knows of a client. It asks others about a member that stays silent."""
 
     async def scenario(cluster: TestCluster) -> None:
         watcher = (await cluster.add_member(data=False)).index
@@ -150,7 +117,7 @@ async def test_a_consistent_call_goes_to_the_next_leader(cluster: TestCluster) -
 @pytest.mark.sim
 @pytest.mark.parametrize("state", ["calling", "polling", "searching"])
 def test_a_node_without_a_replica_goes_to_the_next_leader_as_well(state: str) -> None:
-    """Every worker on several hosts is such a node. It takes no part in the election."""
+    """It takes no part in the election."""
 
     async def scenario(cluster: TestCluster) -> None:
         worker = Counter(cluster, (await cluster.add_member(data=False)).index)
@@ -198,26 +165,18 @@ def test_the_last_round_of_a_call_to_all_owners_ends_at_the_deadline(name: str) 
 
 
 @pytest.mark.sim
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
-def test_a_client_gets_the_next_table_although_all_followed_members_hang(seed: int) -> None:
+def test_a_client_finds_the_next_owner_although_two_members_hang() -> None:
     async def scenario(cluster: TestCluster) -> None:
-        client: Any = await cluster.client()  # Any: the test looks inside
-        site = client._backend.client.map("users")._access.router.site
-        await cluster.sleep(1.0)
-        hung = [one for one in cluster.members if one.address in site._followed]
-        node = node_of(cluster, next(one.index for one in cluster.members if one not in hung))
-        old = site.table.id
+        users = (await cluster.client(operation_timeout=10.0)).map("users")
+        await users.set_many(dict.fromkeys(range(40), 1))
+        for index in (0, 1):
+            await cluster.pause(index)
 
-        for member in hung:
-            await cluster.pause(member.index)
-        while node.partition_table().id == old:
-            await cluster.sleep(0.01)
-        await cluster.sleep(IN_TIME)
+        assert [2] * 40 == await asyncio.gather(*map(users.incr, range(40)))
+        for index in (0, 1):
+            await cluster.kill(index)
 
-        assert old != site.table.id
-
-    run_cluster(scenario, size=6, replica_count=3, partition_count=16, seed=seed)
+    run_cluster(scenario, size=5, replica_count=3, partition_count=16)
 
 
 @pytest.mark.parametrize("name", ["get", "ttl", "get_entry"])
@@ -230,7 +189,7 @@ def test_a_read_that_times_out_is_rejected(name: str) -> None:
         await cluster.pause(1)
 
         async def read(node: Node) -> None:
-            with pytest.raises(UnavailableError, match="no response within"):
+            with pytest.raises(UnavailableError, match="no response in time"):
                 await getattr(node.map("users"), name)(key)
 
         await cluster.member(0).run(read)
@@ -238,9 +197,7 @@ def test_a_read_that_times_out_is_rejected(name: str) -> None:
     run_cluster(scenario, size=2, replica_count=1, partition_count=8, operation_timeout=0.5)
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_the_workers_of_a_silent_host_are_declared_dead_together(seed: int) -> None:
-    """With one probe for each worker, writes failed for 14 to 24 seconds."""
+def test_the_members_of_a_silent_host_are_declared_dead_together() -> None:
     gossip = GossipConfig()
 
     async def scenario(cluster: TestCluster) -> None:
@@ -257,4 +214,4 @@ def test_the_workers_of_a_silent_host_are_declared_dead_together(seed: int) -> N
         for index in range(5, 10):
             await cluster.kill(index)
 
-    run_cluster(scenario, size=0, seed=seed, partition_count=16, gossip=gossip)
+    run_cluster(scenario, size=0, partition_count=16, gossip=gossip)

@@ -1,10 +1,13 @@
 """The protocol version rises with every change of the wire."""
 
 import hashlib
+from typing import get_args, get_type_hints
 
 import msgspec
 from msgspec import inspect
 
+from cache.cluster.calls.operations import CallerOperation
+from cache.cluster.replication.messages import Item
 from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
@@ -47,7 +50,9 @@ def digest_of(*types):
 
 def wire_digest():
     streams = registry.Request, registry.Reply, registry.OneWayMessage, registry.Greeting
-    return digest_of(*streams, packets.Packet)
+    operations = sorted(get_args(CallerOperation), key=lambda one: one.__name__)
+    results = [get_type_hints(one.apply)["return"] for one in operations]
+    return digest_of(*streams, packets.Packet, Item, *operations, *results)
 
 
 def test_the_wire_is_that_of_its_version():
