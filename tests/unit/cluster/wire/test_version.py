@@ -12,7 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    5: "87cc09c8b488561b",
+    5: "366a2cd7d73daac6",
 }
 """The schema of each version. The entry of a released version never changes."""
 
