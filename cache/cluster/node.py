@@ -38,9 +38,8 @@ from cache.cluster.placement.table import Table
 from cache.cluster.replication.healing import MergeReport
 from cache.cluster.replication.shelves import shelf_of
 from cache.cluster.scope import Scope
-from cache.cluster.services import NodeContext, Services
+from cache.cluster.services import NodeContext, Services, build_endpoint
 from cache.cluster.system import system_environment
-from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.work_link import WorkLink
 from cache.durations import DEFAULT
 from cache.entries import Processor
@@ -218,15 +217,7 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         shelf = undo.enter_context(shelf_of(config, environment, self._place))
         transport = environment.transport(config.bind)
         undo.push_async_callback(transport.close)
-        rpc = RpcEndpoint(
-            transport=transport,
-            config=config,
-            member=self._id,
-            clock=environment.clock,
-            rng=environment.seed("rpc"),
-            metrics=self._metrics,
-            scope=self._scope,
-        )
+        rpc = build_endpoint(config, environment, transport, self._id, self._metrics, self._scope)
         undo.push_async_callback(rpc.close)
         undo.push_async_callback(self._scope.close)
         rpc.guard = self._guard
@@ -341,9 +332,8 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         if self._state is not _State.NEW:
             self._guard.check()
         self._state = _State.CLOSED
-        async with (
-            AsyncExitStack() as steps
-        ):  # Each step runs even if another fails or is cancelled.
+        # The steps run from the last to the first, each even if another fails or is cancelled.
+        async with AsyncExitStack() as steps:
             steps.callback(logger.info, "node.closed name=%s", self._name)
             steps.callback(self._closed.set)
             steps.push_async_callback(self._resources.aclose)

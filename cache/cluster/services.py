@@ -76,6 +76,26 @@ class NodeContext:
     drain: Callable[[], Awaitable[dict[str, Any]]]
 
 
+def build_endpoint(
+    config: ClusterConfig,
+    environment: Environment,
+    transport: Transport,
+    member: MemberId,
+    metrics: Metrics,
+    scope: Scope,
+) -> RpcEndpoint:
+    """Construct the endpoint of a member. The other services need the address at which it listens."""
+    return RpcEndpoint(
+        transport=transport,
+        config=config,
+        member=member,
+        clock=environment.clock,
+        rng=environment.seed("rpc"),
+        metrics=metrics,
+        scope=scope,
+    )
+
+
 class Services:
     """The services of one node, from the bottom up. None of them runs before `start`."""
 
@@ -111,6 +131,16 @@ class Services:
             scope=context.scope,
         )
         self.consistent = consensus.consistent
+        self._add_views()
+        rpc.on_refused, rpc.on_lost = self._on_refused, membership.report_lost
+        rpc.detours.members = membership.other_addresses
+        membership.subscribe(self._mark_dead)
+        placement.subscribe(lambda *_: self._mark_dead())  # A suspect may be back in the table.
+
+    def _add_views(self) -> None:
+        """Construct the services through which operators, clients and jobs reach this member."""
+        context, membership, placement = self.context, self.membership, self.placement
+        config, rpc, clock = context.config, context.rpc, context.environment.clock
         self.events = ClusterEventSource(membership, placement, self.replication.healer)
         self.inspection = Inspection(
             config=config,
@@ -118,7 +148,7 @@ class Services:
             placement=placement,
             coordinator=self.coordinator,
             replication=self.replication,
-            consensus=consensus,
+            consensus=self.consensus,
             clock=clock,
             metrics=context.metrics,
         )
@@ -138,7 +168,7 @@ class Services:
         self.gate = self._gate() if config.admit == "ask" else None
         self.ports = Ports(
             maps=self.maps,
-            store=shelf.store,
+            store=context.shelf.store,
             clock=clock,
             metrics=context.metrics,
             backlog=rpc.backlog,
@@ -154,10 +184,6 @@ class Services:
             inspect=context.inspect,
             drain=context.drain,
         )
-        rpc.on_refused, rpc.on_lost = self._on_refused, membership.report_lost
-        rpc.detours.members = membership.other_addresses
-        membership.subscribe(self._mark_dead)
-        placement.subscribe(lambda *_: self._mark_dead())  # A suspect may be back in the table.
 
     def _mark_dead(self) -> None:
         self.context.rpc.set_dead(self.membership.dead_addresses(self.placement.table.present))

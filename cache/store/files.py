@@ -205,6 +205,8 @@ class Files:
             rows = shard.rows
             try:
                 if rows is None or header.retired[shard.cell] >= shard.generation:
+                    if self.layout.has_upkeep:  # Only an operation gets past an obstacle.
+                        raise BusyError("the file is not open")
                     rows = self._connect(shard)
             except (apsw.Error, DamagedError, OSError) as error:
                 raise BusyError(str(error)) from None

@@ -53,7 +53,7 @@ LOG_PAGE_BYTES: Final = 1 << 20
 
 
 class Holdings(Protocol):
-    """What a member's rows must know of it."""
+    """The state of a member that its rows depend on."""
 
     count: int
     """The number of partitions."""

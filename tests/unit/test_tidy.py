@@ -29,6 +29,7 @@ USE_THE_CLUSTER: Final = tuple(
     for name in (
         "adapters",
         "backends.host",  # It takes a `ClusterConfig`, and offers a `.node`.
+        "backends.maps",  # So does this.
         "cli",
         "cluster",
         "demo",
@@ -48,6 +49,8 @@ LAYERS: Final = ("cache.store", "cache.features", "cache.backends")
 
 UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
     ("cache.backends.host", "cache.cluster.host_node"): "`.node` loads its module on first use",
+    ("cache.cluster.hosting.worker", "cache.cluster.hosting.facade"): "so does a worker's",
+    ("cache.cluster.hosting.settings", "cache"): "a member states the version of its release",
     ("cache.interface", "cache.namespaces"): "every cache makes namespaces, which are caches",
     ("cache.backends.host", "cache.ports.roles"): "only a URL with a port loads the ports",
 }
@@ -59,6 +62,15 @@ PURE: Final = (
     "cache.adapters.layout",
     "cache.adapters.info",
     "cache.adapters.scripts",
+    "cache.cluster.calls.presence",
+    "cache.cluster.placement.assignment",
+    "cache.cluster.placement.balance",
+    "cache.cluster.placement.planning",
+    "cache.cluster.placement.quorum",
+    "cache.cluster.placement.shares",
+    "cache.cluster.placement.standing",
+    "cache.cluster.replication.history",
+    "cache.cluster.replication.merging",
     "cache.codec",
     "cache.durable.grants",
     "cache.durable.host.entries",
@@ -79,16 +91,10 @@ PURE: Final = (
     "cache.keys",
     "cache.decorator.keys",
     "cache.decorator.policy",
-    "cache.cluster.client.following",
     "cache.cluster.consistent.frames",
     "cache.cluster.consistent.machine",
     "cache.cluster.consistent.shared_state",
     "cache.cluster.consistent.state",
-    "cache.cluster.dumps.hold",
-    "cache.cluster.dumps.rules",
-    "cache.cluster.dumps.start",
-    "cache.cluster.hlc",
-    "cache.cluster.agreed_time",
     "cache.cluster.ids",
     "cache.cluster.membership.broadcasts",
     "cache.cluster.membership.lag",
@@ -104,31 +110,13 @@ PURE: Final = (
     "cache.cluster.monitoring.view_types",
     "cache.cluster.monitoring.views",
     "cache.cluster.monitoring.words",
-    "cache.cluster.replication.healing",
-    "cache.cluster.replication.operations",
-    "cache.cluster.replication.budget",
-    "cache.cluster.partitions.assignment",
-    "cache.cluster.partitions.balance",
-    "cache.cluster.partitions.coordinator",
-    "cache.cluster.partitions.shares",
     "cache.cluster.placement.table",
-    "cache.cluster.shared_reads.cells",
-    "cache.cluster.shared_reads.messages",
-    "cache.cluster.stores.retries",
     "cache.cluster.admission.messages",
     "cache.cluster.admission.requests",
     "cache.cluster.client.messages",
-    "cache.cluster.dumps.messages",
-    "cache.cluster.entry_events.messages",
-    "cache.cluster.loads.messages",
-    "cache.cluster.locks.messages",
-    "cache.cluster.maps.messages",
     "cache.cluster.membership.messages",
     "cache.cluster.near.messages",
-    "cache.cluster.partitions.messages",
-    "cache.cluster.queries.messages",
     "cache.cluster.replication.messages",
-    "cache.cluster.topics.messages",
     "cache.cluster.transport.messages",
     "cache.cluster.raft.calls",
     "cache.cluster.raft.changes",
@@ -145,35 +133,10 @@ PURE: Final = (
     "cache.cluster.raft.status",
     "cache.cluster.raft.voters",
     "cache.cluster.raft.founding",
-    "cache.cluster.owner.builtin",
-    "cache.cluster.queries.conditions",
-    "cache.cluster.near.entries",
-    "cache.cluster.queries.index",
-    "cache.cluster.stores.intents",
-    "cache.cluster.entry_events.log",
-    "cache.cluster.near.journal",
-    "cache.cluster.queries.key_order",
-    "cache.cluster.queries.postings",
-    "cache.cluster.locks.queues",
     "cache.cluster.near.settings",
-    "cache.cluster.owner.processors",
     "cache.remote_errors",
-    "cache.cluster.replication.differences",
-    "cache.cluster.replication.chunks",
-    "cache.cluster.replication.digest",
-    "cache.cluster.replication.entries",
-    "cache.cluster.replication.expiry",
-    "cache.cluster.replication.bookkeeping",
-    "cache.cluster.replication.replica",
-    "cache.cluster.replication.transit",
-    "cache.cluster.topics.interest",
-    "cache.cluster.topics.outbox",
-    "cache.cluster.topics.ring",
-    "cache.cluster.topics.stored",
-    "cache.cluster.replication.usage",
     "cache.cluster.transport.handshake",
     "cache.cluster.transport.throughput",
-    "cache.cluster.routing.misdirected",
     "cache.cluster.wire",
     "cache.local.eviction",
     "cache.local.store",
@@ -197,6 +160,8 @@ IMPURE_IMPORTS: Final = frozenset(
 
 TASK_MAKERS: Final[Mapping[str, str]] = {
     "cache.cluster.scope": "every other task is made by Scope.spawn",
+    "cache.cluster.node": "its start and its close after a remote drain end its scope",
+    "cache.cluster.client.endpoint": "one task closes the scope when its loop ends",
     "cache.background": "a call belongs to its waiting thread; the end of the loop ends them all",
     "cache.features.drivers": "`Tasks` owns the tasks of a backend, which has no single loop",
     "cache.ports.roles": "the roles' thread waits for its tasks, and any thread may cancel them",
@@ -210,6 +175,9 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
 RECEIVE_THEIR_MAKER: Final[Mapping[str, str]] = {
     "cache.interface": "a namespace is a view of its cache",
     "cache.backends.host": "the node and the roles are views of their host",
+    "cache.cluster.hosting.worker": "the node is a view of its worker",
+    "cache.cluster.calls.member": "the counts of topics are fetched through their backend",
+    "cache.store.member_rows": "records and logs are views of their shard",
     "cache.sync": "a mapping is a view of its cache",
     "cache.cluster.discovery": "a presence receives the frozen settings that make it",
     "cache.testing": "simulated tasks, processes and proxied connections know their container",
@@ -225,6 +193,11 @@ SLEEPING_TESTS: Final[Mapping[str, str]] = {
     "tests.contract.features.conftest": "`until` polls a condition that another process makes true",
     "tests.integration.host.workers": "`until` polls a condition that another process makes true",
     "tests.integration.host.test_files": "a lifetime passes on the real clock, and a look would renew it",
+    "tests.integration.cluster.test_repeated_writes": "a pause in the simulator paces the load",
+    "tests.integration.cluster.test_clients": "`until` polls other processes; a load outlasts a real timer",
+    "tests.integration.cluster.test_detours": "a pause in the simulator paces the load",
+    "tests.integration.structures": "a pause in the simulator is virtual, and stands for slow work",
+    "tests.integration.faults.caller": "a pause paces the load of a real worker",
     "tests.simulations": "loads and faults are paced by pauses, which are virtual in the simulator",
 }
 
@@ -549,13 +522,13 @@ PLANTED: Final[tuple[tuple[Rule, str, str], ...]] = (
     (docstrings_name_their_subject, "cache.errors", "x = 1\n'What is told.'"),
     (the_top_level_works_without_a_cluster, "cache.errors", "from cache.cluster import ids"),
     (layers_import_downwards, "cache.store.rows", "from cache.features.maps import SharedMap"),
-    (pure_modules_do_no_io, "cache.cluster.hlc", "import time"),
-    (pure_modules_do_no_io, "cache.cluster.hlc", "from random import random"),
+    (pure_modules_do_no_io, "cache.cluster.placement.quorum", "import time"),
+    (pure_modules_do_no_io, "cache.cluster.placement.quorum", "from random import random"),
     (pure_modules_do_no_io, "cache.cluster.wire.frames", "async def f(): pass"),
     (pure_modules_do_no_io, "cache.cluster.membership.swim", "x = hash('a')"),
     (pure_modules_do_no_io, "cache.cluster.membership.swim", "x = [a for a in {1, 2}]"),
-    (tasks_are_owned, "cache.cluster.node", "asyncio.create_task(f())"),
-    (tasks_are_owned, "cache.cluster.node", "ensure_future(f())"),
+    (tasks_are_owned, "cache.cluster.services", "asyncio.create_task(f())"),
+    (tasks_are_owned, "cache.cluster.services", "ensure_future(f())"),
     (functions_are_short, "cache.errors", LONG_FUNCTION),
     (modules_hold_no_state, "cache.errors", "registry: dict[str, int] = {}"),
     (modules_hold_no_state, "cache.errors", "seen = set()"),
@@ -596,9 +569,9 @@ def test_public_classes_of_the_cluster_have_unique_names() -> None:
 
 
 def test_the_node_constructs_no_service() -> None:
-    """`services.py` does that. The node makes only its own state, its claims to ports, and handles."""
-    own = "AsyncExitStack Finder GuardedLogger Host JoinRules LoopGuard Metrics Node NodeContext Scope"
-    ports, handles = "SharedPort Standbys Takeover", "ReliableTopic Topic TopicPattern"
+    """`services.py` does that. The node makes only its own state, and handles."""
+    own = "AsyncExitStack Finder GuardedLogger Host LoopGuard Metrics NodeContext Processors Scope Services"
+    handles = "DistributedMap Observer RemoteMember ReliableTopic Topic TopicPattern"
     made = {
         node.func.id
         for node in LIBRARY["cache.cluster.node"].nodes
@@ -606,7 +579,7 @@ def test_the_node_constructs_no_service() -> None:
         if node.func.id[0].isupper() and not node.func.id.endswith("Error")
     }
 
-    assert set() == made.difference(own.split(), ports.split(), handles.split())
+    assert set() == made.difference(own.split(), handles.split())
 
 
 def test_the_tables_name_modules_that_exist() -> None:

@@ -40,7 +40,7 @@ RETIRE_POLL_INTERVAL: Final = 0.02
 
 
 class Card(msgspec.Struct, frozen=True):
-    """What a member tells the workers about itself. It stays when the member has ended."""
+    """The description that a member gives the workers of itself. It stays when the member has ended."""
 
     id: str
     pid: int

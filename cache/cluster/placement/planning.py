@@ -195,7 +195,7 @@ class _Draft:
 
     def final_seats(self, rows: list[Row]) -> tuple[Seat, ...]:
         """Return the seats without those of members that have drained."""
-        needed = {member for row in set(rows) for member in _needed_by(row)}
+        needed = {member for row in dict.fromkeys(rows) for member in _needed_by(row)}
         return tuple(
             seat for seat in self.seats.values() if not seat.is_draining or seat.id in needed
         )

@@ -1,8 +1,4 @@
-"""Heals a split: the owner of a partition takes in what the other side has written since.
-
-A key that one side has written gets that write, and a key that both have written is dropped. A sweep of a map
-counts against every key that the other side has written there. What a log no longer shows is dropped, too.
-"""
+"""Heals a split: the owner of a partition takes in what the other side has written since."""
 
 from __future__ import annotations
 
@@ -14,6 +10,7 @@ from typing import Final
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Healing, Table
 from cache.cluster.replication.leads import Lead
+from cache.cluster.replication.merging import merge
 from cache.cluster.replication.messages import Reconcile, Written
 from cache.cluster.replication.owner import Owner
 from cache.cluster.replication.replicas import Replicas
@@ -24,7 +21,6 @@ from cache.logs import GuardedLogger
 from cache.store.changes import (
     ENTRY,
     RECORD,
-    SWEEP,
     Change,
     EntryChange,
     LogChange,
@@ -42,7 +38,7 @@ REPORTS_MAX: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class MergeReport:
-    """What this member, as an owner, did when one split healed."""
+    """The counts of this member, as an owner, from the healing of one split."""
 
     table: str
     """The first table that included both sides."""
@@ -54,35 +50,6 @@ class MergeReport:
     """The keys that were dropped, because both sides may have written them."""
     complete: bool = False
     """Whether all its partitions have been healed."""
-
-
-def merge(
-    healing: Healing, theirs: list[Change], own: Collection[Mark] | None, held: Collection[Mark]
-) -> tuple[list[Change], list[Mark]]:
-    """Return the changes to take, and the entries to drop before. Pure.
-
-    Args:
-        healing: the other side.
-        theirs: the rows that it has written.
-        own: the rows that this side has written, or None if they are unknown.
-        held: the rows that this side has.
-    """
-    written = set(own) if own is not None and healing.since else None
-    own_sweeps = {mark[1] for mark in written or () if mark[0] == SWEEP}
-    sweeps = {mark[1] for mark in map(mark_of, theirs) if mark[0] == SWEEP}
-    doubtful = held if written is None or healing.is_blank else written
-    taken, dropped = (
-        list[Change](),
-        [mark for mark in doubtful if mark[0] == ENTRY and mark[1] in sweeps],
-    )
-    for change in theirs:
-        mark = mark_of(change)
-        is_contested = written is None or mark in written
-        if mark[0] == ENTRY and (is_contested or mark[1] in own_sweeps):
-            dropped.append(mark)
-        elif not is_contested or (mark[0] == RECORD and healing.since and mark not in held):
-            taken.append(change)  # A queued write is never dropped for nothing.
-    return taken, dropped
 
 
 class Healer:

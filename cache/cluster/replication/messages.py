@@ -21,7 +21,7 @@ class Call(WireMessage, frozen=True):
 
 
 class Replies(WireMessage, frozen=True):
-    """What a partition remembers of one caller."""
+    """The results that a partition keeps for one caller."""
 
     caller: Number
     over: Number

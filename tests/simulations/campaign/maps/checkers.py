@@ -33,7 +33,7 @@ STOPS: Final = frozenset({"kill", "down", "close", "crash", "drain"})
 
 @dataclass(frozen=True)
 class Excuses:
-    """What the tables of a run show."""
+    """The facts that the tables of a run show."""
 
     tables: list[Table]
     """All that have taken effect."""
