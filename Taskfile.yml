@@ -68,7 +68,7 @@ tasks:
   campaigns:
     internal: true
     cmds:
-      - nice -n 19 {{.TASK_EXE}} --taskfile {{.ROOT_DIR}}/Taskfile.yml sim sim-raft small-worlds SHARE={{.WORLD_SHARE | default 400}} SEEDS={{.SEEDS}} JOBS={{.JOBS}}
+      - nice -n 19 {{.TASK_EXE}} --taskfile {{.ROOT_DIR}}/Taskfile.yml sim sim-raft small-worlds SHARE={{.WORLD_SHARE | default 40}} SEEDS={{.SEEDS}} JOBS={{.JOBS}}
       - nice -n 19 {{.TASK_EXE}} --taskfile {{.ROOT_DIR}}/Taskfile.yml sim-work SEEDS={{.WORK_SEEDS | default .SEEDS}}
 
   suites:

@@ -15,7 +15,6 @@ from cache.testing.history import Outcome, Recorder
 
 HOSTS = 3
 KEYS = 8
-PACE = 0.005
 
 
 def main(url: str, index: str, history: str) -> None:
@@ -27,7 +26,6 @@ def main(url: str, index: str, history: str) -> None:
             recorder.end(operation, Outcome.OK, action())
         except CacheError:
             recorder.end(operation, Outcome.UNKNOWN)
-        time.sleep(PACE)
         return operation.outcome is Outcome.OK
 
     while True:

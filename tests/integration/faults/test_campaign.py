@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,14 +17,18 @@ from tests.simulations.campaign.schedule import MAPS, parse
 pytestmark = pytest.mark.sim
 
 SCHEDULES = Path(__file__).with_name("schedules")
+SEEDS = 4
+"""Runs of each schedule. Not every order of calls shows that its mechanism is missing."""
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCHEDULES.glob("*.faults")))
 def test_schedule(name: str) -> None:
-    result = run_schedule(parse((SCHEDULES / f"{name}.faults").read_text()))
+    schedule = parse((SCHEDULES / f"{name}.faults").read_text())
+    for seed in range(schedule.seed, schedule.seed + SEEDS):
+        result = run_schedule(replace(schedule, seed=seed))
 
-    assert [] == result.violations
-    assert result.faults
+        assert [] == result.violations, f"with seed {seed}"
+        assert result.faults
 
 
 def test_random_faults_break_no_invariant() -> None:

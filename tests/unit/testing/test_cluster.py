@@ -282,7 +282,7 @@ def test_a_cut_off_member_keeps_the_cluster_from_converging() -> None:
 
 @pytest.mark.parametrize(
     ("reading", "value"),
-    [("ready", False), ("members", 1), ("table_id", "another"), ("orphans", 1), ("unsettled", 1)],
+    [("ready", False), ("members", 1), ("table_id", "another"), ("settled", False)],
 )
 def test_one_member_that_has_not_settled_is_enough_to_wait_for(reading: str, value: object) -> None:
     """Convergence asks every member: ready, the same members and table, no work left."""

@@ -18,6 +18,9 @@ KINDS: Final = (
 FULL_STOP: Final = "stop"
 DRAWN: Final = (*KINDS, FULL_STOP, "down", "pause", "split")
 
+SPLIT_PART: Final = 0.25
+"""The share of the schedules whose faults strike as a split ends in which both sides serve."""
+
 
 def draw_maps(seed: int) -> Schedule:
     """Draw a schedule for 2 to 5 members."""
@@ -31,11 +34,16 @@ def draw_maps(seed: int) -> Schedule:
         rng.choice(("entries", "sweeps", "loads")): 1,
         **dict.fromkeys(rng.sample(WORKS, rng.randint(0, 2)), 1),
     }
-    if rng.random() < 0.12:
+    is_split = rng.random() < SPLIT_PART
+    if rng.random() < 0.1 or (is_split and size % 2):
         config["member_quorum"] = 1
     kinds, pace = rng.sample(DRAWN, rng.randint(1, 4)), rng.choice((0.3, 2.0, 6.0))
     faults, at, hosts = list[Fault](), 0.3, size
-    for _ in range(rng.randint(2, 6)):
+    if is_split:
+        lasting, side = round(rng.uniform(8.0, 14.0), 3), tuple(rng.sample(range(size), size // 2))
+        faults.append(Fault(at, "split", side, lasting))
+        at += lasting - rng.choice((0.5, 3.0))
+    for _ in range(rng.randint(2, 6) - is_split):
         at += rng.uniform(0.0, pace)
         if (kind := rng.choice(kinds)) == FULL_STOP:
             faults += _draw_full_stop(rng, at, hosts)
