@@ -74,7 +74,7 @@ class DirectBackend:
         self.tasks = Tasks()
         self.tally = Tally()
         self.subscriptions: dict[bytes, tuple[bytes, str]] = {}
-        self.now = store.now
+        self.now, self.wall = store.now, store.wall
         self._entry = statement, place
         self._on_enter = on_enter
         self._on_first_run = on_first_run

@@ -103,6 +103,10 @@ class Backend(Reader, Protocol):
         """Wait until an operation has signalled one of the addresses since `marks`. It may return sooner."""
         ...
 
+    def wall(self) -> float:
+        """Return this process's wall clock."""
+        ...
+
     def monotonic(self) -> float:
         """Return the clock of waits and timeouts."""
         ...

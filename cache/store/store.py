@@ -100,7 +100,7 @@ class Store:
         self.place = place
         self.recent_bytes_max = RECENT_BYTES_MAX
         self._prepare = prepare
-        self.monotonic = clock.monotonic
+        self.monotonic, self.wall = clock.monotonic, clock.wall
         self._thread = _Thread()
         self._opening = threading.RLock()
         """Guards `files` and all fields below."""

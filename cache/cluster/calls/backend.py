@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from cache.clock import Clock
 from cache.cluster.calls.lines import Lines, Outcome, message_bytes, outcomes_of
 from cache.cluster.calls.messages import (
     AGAIN,
@@ -126,10 +127,11 @@ class ClusterBackend(ABC):
     locate = staticmethod(locate_in_cluster)
     parts = staticmethod(parts_in_cluster)
 
-    def __init__(self, config: ClusterConfig, monotonic: Callable[[], float], rng: Random) -> None:
+    def __init__(self, config: ClusterConfig, clock: Clock, rng: Random) -> None:
         self.config = config
         self.timeout = config.operation_timeout
-        self.monotonic = self.now = monotonic
+        self.monotonic = self.now = clock.monotonic
+        self.wall = clock.wall
         self.random = rng
         self.tasks = Tasks()
         self.tally = Tally()

@@ -48,7 +48,7 @@ class MemberBackend(ClusterBackend):
         clock: Clock,
         rng: Random,
     ) -> None:
-        super().__init__(config, clock.monotonic, rng)
+        super().__init__(config, clock, rng)
         assert rpc.address is not None, "the member listens"
         self._store = shelf.store
         self._placement = placement

@@ -88,7 +88,7 @@ class ClientBackend(ClusterBackend):
         self._on_first_run = on_first_run
         self._inherited: list[object] = []
         self._tls = None if config.tls is None else client_context(config.tls)
-        super().__init__(config, self._environment.clock.monotonic, self._environment.seed("calls"))
+        super().__init__(config, self._environment.clock, self._environment.seed("calls"))
         self.aliases: dict[Address, Address] = {}
         """The addresses at which this process reaches members, if they differ from the advertised ones."""
         self._host = HostReads(place, statement or Statement(0.0), self.tally) if place else None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
@@ -55,7 +54,7 @@ class Writes(Reads[V]):
     ) -> bool:
         seconds = self._seconds(ttl)
         if expire_at is not None or keep_ttl:
-            left = seconds_until(expire_at, time.time(), ttl=ttl, keep_ttl=keep_ttl)
+            left = seconds_until(expire_at, self._backend.wall(), ttl=ttl, keep_ttl=keep_ttl)
             seconds = seconds if left is None else left
         if keep_ttl or if_absent or if_present or if_version is not None:
             condition = condition_of(
