@@ -30,10 +30,10 @@ from cache.adapters.layout import Values
 from cache.cli.data import _for_json
 from cache.cluster import AtLeast, ClusterConfig, Node
 from cache.cluster.client.member import pack, unpack
-from cache.cluster.owner.builtin import is_same
 from cache.cluster.resp.values import as_text
 from cache.codec import EXTENDED, decode_value, encode_value
 from cache.errors import WrongTypeError
+from cache.features.entries.operations import is_same
 from cache.local.cache import STRICT_KEY_BYTES_MAX, STRICT_VALUE_BYTES_MAX
 
 # Any: values of every type, in this whole module.

@@ -118,7 +118,7 @@ class ClusterConfig:
     """
 
     write_quorum: int | None = None
-    """The fewest replicas in sync with which a partition accepts a write; otherwise it raises `NoQuorumError`.
+    """The fewest replicas in sync with which a partition accepts a write, or it raises `NoQuorumError`.
     Every write waits for all replicas that are in sync, whatever this says.
     """
 

@@ -34,7 +34,7 @@ class NearReader:
             self.copies.note_read(encode_key(key), value)
             return value
         if backend.is_closed or is_gathering(backend):
-            return value
+            return value  # type: ignore[no-any-return]
         return self.copies.get(encode_key(key), backend.monotonic(), self._bound) or value
 
     def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:

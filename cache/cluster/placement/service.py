@@ -168,7 +168,9 @@ class Placement:
             has_workers=shelf.has_workers,
             is_draining=self.wish == "drain",
             has_dumps=self.has_dumps,
-            stores=tuple((name, one.read) for name, one in self._config.stores.items() if one),
+            stores=tuple(
+                (name, one.read) for name, one in self._config.stores.items() if one is not None
+            ),
             backed=tuple(sorted(shelf.store.files.settings.backed)),
         )
 

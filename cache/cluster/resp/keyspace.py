@@ -6,7 +6,6 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from cache.cluster.resp.atomic import RESP_PROCESSORS
 from cache.cluster.resp.database import WholeDatabase
 from cache.entries import ABSENT, UNKNOWN
 from cache.features.all_keys import BATCH_MAX, Scan
@@ -41,7 +40,7 @@ class Keyspace:
         *,
         is_replicated: bool,
     ) -> None:
-        maps.processors.functions.update(RESP_PROCESSORS)
+        self.processors = maps.processors
         self._map_of = map_of
         self._backend = maps.backend
         self.memory_bytes_max = memory_bytes_max

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from msgspec.msgpack import encode
 
@@ -22,9 +22,6 @@ from cache.features.topics.plain import TOPIC, CountListeners, Publish, TopicCou
 from cache.globs import expression
 from cache.store.addresses import TOPICS
 
-if TYPE_CHECKING:
-    from cache.cluster.resp.channels import Listening
-
 QUEUE_MAX: Final = 16_384
 """Messages of others that may wait for the port, whose process may be busy."""
 
@@ -34,6 +31,16 @@ STEP_BYTES: Final = 8 << 10
 """Bytes of deliveries that count as one step of `Turns`."""
 
 
+class Receiver(Protocol):
+    """A client's subscription."""
+
+    name: tuple[bool, str]
+    """Whether it is a pattern, and its topic."""
+
+    def deliver(self, topic: str, value: bytes) -> None:
+        """Push a message."""
+
+
 class Topics:
     """The subscriptions of one port. Each is also one in the store, where all processes count it."""
 
@@ -41,11 +48,11 @@ class Topics:
         self._backend = backend
         self._publisher = f"{backend.name}-redis-{backend.random.randbytes(4).hex()}"
         self._scope = Scope("resp.channels")
-        self._streams: dict[Listening, tuple[plain.Subscription, asyncio.Task[None]]] = {}
-        self._of_topic: dict[str, dict[Listening, None]] = {}
-        self._of_patterns: dict[Listening, re.Pattern[str]] = {}
+        self._streams: dict[Receiver, tuple[plain.Subscription, asyncio.Task[None]]] = {}
+        self._of_topic: dict[str, dict[Receiver, None]] = {}
+        self._of_patterns: dict[Receiver, re.Pattern[str]] = {}
 
-    async def add(self, subscription: Listening) -> None:
+    async def add(self, subscription: Receiver) -> None:
         """Start delivering to `subscription`."""
         is_pattern, name = subscription.name
         source = (plain.TopicPattern if is_pattern else plain.Topic)(self._backend, name)
@@ -57,7 +64,7 @@ class Topics:
         else:
             self._of_topic.setdefault(name, {})[subscription] = None
 
-    async def _forward(self, stream: plain.Subscription, subscription: Listening) -> None:
+    async def _forward(self, stream: plain.Subscription, subscription: Receiver) -> None:
         while True:
             try:
                 message = await anext(stream)
@@ -68,7 +75,7 @@ class Topics:
             except CacheError:  # One message is unreadable, or the store is busy.
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    def remove(self, subscription: Listening) -> None:
+    def remove(self, subscription: Receiver) -> None:
         """Stop delivering to `subscription`. Idempotent."""
         if subscription not in self._streams:
             return
