@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
+import logging
 import multiprocessing
 import os
 import statistics
@@ -53,6 +54,7 @@ def serve(port: int, peers: list[str], folder: str | None, pipe: Connection) -> 
             pipe.send(node.id)
             await node.wait_closed()
 
+    logging.disable(logging.WARNING)  # Each kill would be reported.
     pipe.send(None)
     pipe.recv()
     uvloop.run(run())

@@ -15,7 +15,7 @@ import queue
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from cache.background import (
     DEADLOCK_CHECK_INTERVAL,
@@ -39,6 +39,9 @@ from cache.local import LocalCache
 from cache.local.base import InProcessCache
 from cache.threads import running_loop
 from cache.waits import CURRENT, Waits
+
+if TYPE_CHECKING:
+    from cache.features.entries.reads import Reads
 
 R = TypeVar("R")
 
@@ -152,10 +155,11 @@ class DirectEngine:
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
         """Return a blocking `get`. Most reads need no coroutine."""
         read_here, read = cast(ReadsHere, self.root).read_here, cache.get if loads else cache._peek
+        go_on = cast("Reads[Any]", self.root)._get_elsewhere if loads else read
 
         def get(key: Key, default: object = None) -> Any:
             value = read_here(key, default)
-            return drive(read(key, default)) if value is UNKNOWN else value
+            return drive(go_on(key, default)) if value is UNKNOWN else value
 
         def get_in_view(key: Key, default: object = None) -> Any:
             value = read_here(cache._locate(key)[1], default)

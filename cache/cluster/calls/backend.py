@@ -219,7 +219,7 @@ class ClusterBackend(ABC):
         self.retries += 1
         await self._find_routes(lines, hint, began_at + self.timeout)
         if self.routes is routes:
-            seconds = min(PAUSE_MIN + waited / 4, PAUSE_MAX) + self._pausing * PAUSE_SHARE
+            seconds = min(PAUSE_MIN + waited / 8, PAUSE_MAX) + self._pausing * PAUSE_SHARE
             self._pausing += 1
             try:
                 await self._wait_for_routes(min(seconds, self.timeout - waited))

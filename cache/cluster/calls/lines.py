@@ -29,6 +29,9 @@ logger = GuardedLogger(__name__)
 SILENCE: Final = 0.25
 """Seconds without a response after which a client asks others whether the member still belongs."""
 
+FIRST_BYTES: Final = 36 * ITEM_BYTES
+"""The size of a turn's first `Run`. The caller, the owner and the backup then work at the same time."""
+
 _HERE: Final = Peer(None, None)
 
 Requests = Sequence[tuple[Address, Request]]
@@ -240,9 +243,11 @@ class LoopLines:
     def _begin(self, lane: tuple[Any, ...], request: Request, timeout: float) -> _Bundle:
         if not (self._bundles or self._own):
             self._loop.call_soon(self._flush)
+        room = min(self._room, FIRST_BYTES) if type(request) is Run else self._room
         if (full := self._bundles.get(lane)) is not None:
             self._send(lane[0], full)
-        bundle = self._bundles[lane] = _Bundle(request, self._room, timeout)
+            room = self._room
+        bundle = self._bundles[lane] = _Bundle(request, room, timeout)
         return bundle
 
     def _flush(self) -> None:

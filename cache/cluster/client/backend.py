@@ -86,6 +86,7 @@ class ClientBackend(ClusterBackend):
         self._environment = environment or system_environment(tls=config.tls, metrics=self.metrics)
         self._on_unreachable = on_unreachable or (lambda _: None)
         self._on_first_run = on_first_run
+        self._is_simulated = self._environment.pid() is None
         self._inherited: list[object] = []
         self._tls = None if config.tls is None else client_context(config.tls)
         super().__init__(config, self._environment.clock, self._environment.seed("calls"))
@@ -147,7 +148,7 @@ class ClientBackend(ClusterBackend):
         return (self._endpoints.get(loop) or self.endpoint()).lines
 
     def _blocking_lines(self) -> Lines:
-        if self._environment.pid() is None:  # A real socket would dial a simulated address.
+        if self._is_simulated:  # A real socket would dial a simulated address.
             raise WrongLoopError(
                 "a simulated client cannot block; await the call on its event loop"
             )

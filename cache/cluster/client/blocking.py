@@ -7,6 +7,7 @@ import socket
 import ssl
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final
@@ -72,7 +73,7 @@ class SocketLines(PlainLines):
         self._is_gone = is_gone
         self._on_refused = on_refused
         self._relays = relays
-        self._idle: dict[Address, list[Line]] = {}
+        self._idle: defaultdict[Address, list[Line]] = defaultdict(list)
         self._tls = tls
 
     async def call(self, address: Address, request: Request, timeout: float) -> Reply | CacheError:
@@ -133,7 +134,7 @@ class SocketLines(PlainLines):
     # -- the pool ------------------------------------------------------------------------------
 
     def _take(self, address: Address, request: Request, timeout: float) -> Line:
-        idle, now = self._idle.get(address, []), time.monotonic()
+        idle, now = self._idle[address], time.monotonic()
         while True:
             try:
                 line = idle.pop()
@@ -156,7 +157,7 @@ class SocketLines(PlainLines):
         line.request, line.used_at = None, time.monotonic()
         if line.socket.gettimeout() != SILENCE:
             line.socket.settimeout(SILENCE)
-        if len(idle := self._idle.setdefault(line.address, [])) < IDLE_MAX:
+        if len(idle := self._idle[line.address]) < IDLE_MAX:
             idle.append(line)
 
     def _lose(self, line: Line, error: Exception) -> CacheError:
@@ -168,7 +169,7 @@ class SocketLines(PlainLines):
 
     def close(self) -> None:
         """Close the idle lines. This touches no other process's, so a forked child may do it."""
-        self._idle = {}
+        self._idle = defaultdict(list)
 
     # -- new lines -----------------------------------------------------------------------------
 

@@ -67,11 +67,16 @@ class Reads(Handle[V]):
         return self._decoded(await self._cached(key), default)
 
     def _counted(self, encoded: bytes | None, default: object) -> object:
-        if (value := self._decoded(encoded, ABSENT)) is ABSENT:
-            self._misses += 1
-            return default
-        self._hits += 1
-        return value
+        if encoded is not None:
+            try:
+                value = self._decode(encoded)
+            except CodecError as error:
+                self._unusable.count_unreadable(error)
+            else:
+                self._hits += 1
+                return value
+        self._misses += 1
+        return default
 
     async def _cached(self, key: Key) -> bytes | None:
         """Return a key's encoded value, and load nothing from the map's database."""
@@ -135,8 +140,11 @@ class Reads(Handle[V]):
             some = wanted[first : first + SLICE]
             values = self._reader.peek_many(self.name, some)
             if elsewhere := [key for key, one in zip(some, values, strict=True) if one is UNKNOWN]:
-                fetched = iter(await self._reader.fetch(self.name, elsewhere))
-                values = [next(fetched) if one is UNKNOWN else one for one in values]
+                fetched = await self._reader.fetch(self.name, elsewhere)
+                if len(fetched) < len(values):
+                    rest = iter(fetched)
+                    fetched = [next(rest) if one is UNKNOWN else one for one in values]
+                values = fetched
             for key, encoded in zip(some, values, strict=True):
                 if type(encoded) is not bytes:
                     unknown[key] = None if encoded is None else await self._value(key)
