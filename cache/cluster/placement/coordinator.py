@@ -197,6 +197,10 @@ class Coordinator:
         waits = [reply.wait for reply in replies if isinstance(reply, Stored)]
         if len(waits) == len(addresses) and max(waits):
             await asyncio.sleep(max(waits))
+            # The other side discounts a member that dies within its lease, so it must not count here.
+            return len(
+                await self._ask(addresses, replace(message, now=self._clock.monotonic() + offset))
+            ) == len(addresses)
         return len(waits) == len(addresses)
 
     async def _ask(

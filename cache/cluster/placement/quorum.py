@@ -232,5 +232,9 @@ def _without_quorum(heads: list[Table], survey: Survey) -> Verdict | Refusal:
             stranger = Seat(MemberId(address), "", address, is_kept=True, is_listed=True)
             missing.setdefault(address, stranger)
     rivals = _still_running(missing.values(), survey)
-    is_majority = len(survey.reports) > len(rivals)
+    earlier = {seat.address for table in heads for seat in table.seats}
+    seats = (one.seat for one in survey.reports.values())
+    is_majority = sum(
+        seat.weight > 0 and (seat.address in earlier or not heads) for seat in seats
+    ) > len(rivals)
     return Verdict(None, (), () if is_majority else rivals, tuple(missing.values()))

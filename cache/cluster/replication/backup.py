@@ -78,7 +78,7 @@ class Backup:
         except BaseException:
             for replica in touched.values():
                 replica.source = None
-                replica.history.lose_place()
+                replica.history.lose_place(message.now)
             raise
         finally:
             for replica in touched.values():
@@ -125,7 +125,7 @@ class Backup:
             # Earlier items of this message may have rows that the store does not list yet.
             self._replicas.take(changes)
             changes.clear()
-            history.lose_place()
+            history.lose_place(now)
             self._replicas.save(replica)
             replica.doomed = set(self._replicas.marks(item.partition) if item.is_whole else ())
         changes += item.changes

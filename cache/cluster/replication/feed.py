@@ -78,6 +78,8 @@ class Feed:
         self.queued_bytes = 0
         self.waits_since = math.inf
         """The store's time since which a message has got no response."""
+        self.fails_since = math.inf
+        """The store's time since which the member has stored nothing that it was sent."""
         self._is_sending = False
         self._pause = 0.0
         self._retry: asyncio.TimerHandle | None = None
@@ -175,6 +177,8 @@ class Feed:
         if end < len(items):
             self._send(sent, items, end)
             return
+        if not reply.refused and any(type(item) is not Open for _, item in sent):
+            self.fails_since = math.inf
         has_caught_up = False
         for link, item in sent:
             if link not in self.links or link in self._new:
@@ -192,6 +196,8 @@ class Feed:
                 has_caught_up |= _complete(link, item.past.number)
         if not reply.refused and self._retry is None:
             self._pause = 0.0
+        if not (self._new or self._copying):
+            self.fails_since = math.inf
         if has_caught_up and not self._copying:
             self._on_progress()
         self.flush()
@@ -213,6 +219,7 @@ class Feed:
         self._retry_later()
 
     def _retry_later(self) -> None:
+        self.fails_since = min(self.fails_since, self._replicas.store.now())
         if self._retry is None and self.links:
             self._pause = min(2 * self._pause or RETRY_MIN, RETRY_MAX)
             self._retry = asyncio.get_running_loop().call_later(self._pause, self._on_retry)

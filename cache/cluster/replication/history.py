@@ -107,7 +107,7 @@ class History:
         ends = [start for _, start in self.lineage[1:]] + [self.number]
         for (own, start), end in zip(self.lineage, ends, strict=True):
             if own == epoch != UNKNOWN[0] and start <= number <= end:
-                return self._after(number)
+                return self.changed_after(number)
         return None
 
     def written_since(self, version: int) -> list[Mark] | None:
@@ -115,9 +115,10 @@ class History:
         if version_of(self.lineage[0][0]) > version or self.lineage[0] == UNKNOWN:
             return None
         starts = (start for epoch, start in self.lineage if version_of(epoch) > version)
-        return self._after(next(starts, self.number))
+        return self.changed_after(next(starts, self.number))
 
-    def _after(self, number: int) -> list[Mark] | None:
+    def changed_after(self, number: int) -> list[Mark] | None:
+        """Return the rows of the records after a number, or None if the log does not reach back."""
         return (
             None
             if number < self.floor
@@ -177,7 +178,8 @@ class History:
             one.caller: _Caller(one.over, one.heard_at, one.results) for one in past.replies
         }
 
-    def lose_place(self) -> None:
-        """Forget the log, because the rows match none of its records. The results stay."""
+    def lose_place(self, now: float) -> None:
+        """Forget the log and the results, because the rows match none of its records."""
+        self._callers, self.replies_since = {}, now
         (self.epoch, self.number), self.lineage, self.floor = UNKNOWN, [UNKNOWN], 0
         self._keep(())

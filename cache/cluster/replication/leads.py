@@ -24,7 +24,7 @@ class Waiter(Protocol):
         """Take note that all replicas in sync have the record."""
 
     def abandon(self) -> None:
-        """Take note that this member no longer owns the partition."""
+        """Take note that this member will not confirm the record."""
 
 
 class Link:
@@ -106,5 +106,9 @@ class Lead:
         for link in self.links.values():
             link.feed.remove(link)
         self.links.clear()
+        self.abandon_waiters()
+
+    def abandon_waiters(self) -> None:
+        """Have the calls that wait be repeated."""
         while self.waiting:
             self.waiting.popleft()[1].abandon()

@@ -124,7 +124,8 @@ class Owner:
     def take(self, table: Table) -> None:
         """Own what a table gives, and follow its rows."""
         owned = table.owned_by(self._placement.member)
-        gained = [partition for partition in owned if partition not in self.leads]
+        # A load must not outlast an invalidation that another owner, or another side, has seen.
+        gained = [one for one in owned if one not in self.leads or table.rows[one].healing]
         for at, some in by_shard(gained, self._shelf.count):
             self._replicas.run(EndLoads(at, some))
         for partition in owned:
@@ -147,6 +148,10 @@ class Owner:
 
     def _follow(self, lead: Lead, row: Row, table: Table) -> None:
         earlier, lead.row = lead.row, row
+        if row.epoch != earlier.epoch and lead.confirmed < lead.history.number:
+            self._log_again(lead)
+            if table.rivals:  # The calls come again, and a lock is then refused.
+                lead.abandon_waiters()
         holders = [member for member in row.holders[1:] if member in table.present]
         for member, link in list(lead.links.items()):
             is_demoted = member in earlier.replicas and member not in row.replicas
@@ -158,6 +163,16 @@ class Owner:
                 link.feed.add(link)
             lead.links[member].is_required |= member in row.replicas
         lead.advance()
+
+    def _log_again(self, lead: Lead) -> None:
+        """Repeat the unconfirmed changes in a new epoch. The other side of a split may lack them."""
+        history, changes = lead.history, list[Change]()
+        marks = history.changed_after(max(lead.confirmed, history.floor)) or []
+        if 0 <= lead.confirmed < history.floor:
+            history.floor = history.number + 1
+        while marks:
+            changes += self._replicas.export(marks, len(marks))
+        self._append(lead, changes, None, b"")
 
     def _feed(self, member: MemberId, table: Table) -> Feed:
         if member not in self.feeds:
@@ -214,7 +229,7 @@ class Owner:
         return [
             member
             for member, feed in self.feeds.items()
-            if (feed.waits_since < since or member in silent)
+            if (min(feed.waits_since, feed.fails_since) < since or member in silent)
             and any(one.is_required for one in feed.links)
         ]
 

@@ -83,7 +83,9 @@ class Replication:
                 if born[partition] != row.born:
                     outdated.append(partition)
                 else:
-                    self.replicas.get(partition)
+                    history = self.replicas.get(partition).history
+                    if row.healing:  # The other side's rows come without their results.
+                        history.replies_since = self._shelf.store.now()
             elif born[partition] or (partition not in self.replicas.held and self._shelf.is_kept):
                 self.unwanted.append(partition)
         self.strays.extend(self.replicas.drop(outdated, [table.rows[one].born for one in outdated]))

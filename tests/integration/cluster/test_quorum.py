@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cache import NoQuorumError
+from cache import IndeterminateError, NoQuorumError, OverloadedError
 from tests.integration.inside import forbid_tunnels, keys_of, node_of
 from tests.integration.simulated import simulated
 
@@ -62,3 +62,33 @@ async def test_a_replica_that_lags_leaves_the_table_before_a_write_goes_on(clust
     cluster.heal()
     await cluster.wait_for_convergence(3)
     assert len(await cluster.copies("users", key)) == 2
+
+
+def _fill_disk(cluster, index, monkeypatch):
+    def take(*_, **__):
+        raise OverloadedError("the disk is full")
+
+    monkeypatch.setattr(node_of(cluster, index)._services.replication.replicas, "take", take)
+
+
+@simulated(size=3, partition_count=12)
+async def test_a_replica_that_responds_but_stores_nothing_leaves_the_table(cluster, monkeypatch):
+    key = keys_of(cluster, 0, 1)[0]
+    _fill_disk(cluster, 1, monkeypatch)
+    assert await cluster.member(0).map("users").set(key, 1)
+    monkeypatch.undo()
+    await cluster.wait_for_convergence(3)
+    assert len(await cluster.copies("users", key)) == 2
+
+
+@simulated(size=3, partition_count=12)
+async def test_a_backup_acknowledges_no_write_that_it_has_failed_to_store(cluster, monkeypatch):
+    key, users = keys_of(cluster, 0, 1)[0], cluster.member(2).map("users")
+    await users.set(key, "old")
+    _fill_disk(cluster, 1, monkeypatch)
+    writing = asyncio.ensure_future(users.set(key, "new"))
+    await cluster.sleep(0.2)
+    await cluster.kill(0)
+    monkeypatch.undo()
+    with pytest.raises(IndeterminateError):
+        await writing

@@ -1,10 +1,12 @@
 """Which side of a split serves, and what healing makes of the writes of both."""
 
+import asyncio
+
 import pytest
 
-from cache import NoQuorumError
+from cache import CacheError, IndeterminateError, NoQuorumError
 from cache.cluster.replication import replicas
-from tests.integration.inside import keys_of, node_of, run_on, until_without
+from tests.integration.inside import keys_of, node_of, reset_connections, run_on, until_without
 from tests.integration.simulated import simulated
 
 KEYS = {f"key-{number}": number for number in range(200)}
@@ -168,3 +170,85 @@ async def test_members_that_name_only_some_peers_take_nobody_for_removed(cluster
     with pytest.raises(NoQuorumError, match="other side of a split"):
         await _lock(cluster, 3)
     await _heal(cluster)
+
+
+async def _outcome(call):
+    try:
+        return await call
+    except CacheError as error:
+        return error
+
+
+@simulated(size=2, partition_count=4, operation_timeout=15.0)
+async def test_a_write_that_waits_while_a_split_begins_outlasts_the_healing(cluster):
+    (deleted, changed), users = keys_of(cluster, 1)[:2], cluster.member(1).map("users")
+    await users.set_many({deleted: "old", changed: "old"})
+    cluster.partition([0], [1])
+    await asyncio.gather(users.delete(deleted), users.set(changed, "new"))
+    await until_without(cluster, 0, 1)
+    await _heal(cluster)
+    assert await users.get_many([deleted, changed]) == {changed: "new"}
+
+
+@simulated(size=2, partition_count=4, operation_timeout=15.0)
+async def test_a_lock_that_waits_while_a_split_begins_is_not_granted_by_the_younger_half(cluster):
+    key = keys_of(cluster, 1)[0]
+    cluster.partition([0], [1])
+    with pytest.raises(IndeterminateError, match="other side of a split"):
+        await _lock(cluster, 1, key)
+
+
+@simulated(size=2, partition_count=4)
+async def test_a_load_that_outlasts_the_healing_does_not_undo_an_invalidation(cluster):
+    key, users, is_healed = (
+        keys_of(cluster, 0)[0],
+        node_of(cluster, 0).map("users"),
+        asyncio.Event(),
+    )
+
+    async def load():
+        await is_healed.wait()
+        return "old"
+
+    await _halve(cluster, [0], [1])
+    loading = asyncio.ensure_future(
+        run_on(cluster, 0, lambda: users.get_or_set(key, load, tags=["staff"]))
+    )
+    await cluster.sleep(0.5)
+    await run_on(cluster, 1, lambda: node_of(cluster, 1).map("users").invalidate_tags("staff"))
+    await _heal(cluster)
+    is_healed.set()
+    await loading
+    assert await cluster.copies("users", key) == []
+
+
+@simulated(size=2, partition_count=4)
+async def test_an_increment_that_is_repeated_after_the_healing_does_not_count_twice(cluster):
+    await _halve(cluster, [0], [1])
+    client = await cluster.client(operation_timeout=30.0, seeds=[cluster.member(1).address])
+    await client.map("users").set("hits", 0)
+    apart = [(1, client.index), (client.index, 0), (0, client.index)]
+    cluster.set_cuts([(0, 1), (1, 0), *apart])
+    counting = asyncio.ensure_future(_outcome(client.map("users").incr("hits")))
+    await cluster.sleep(0.1)
+    assert await cluster.member(1).map("users").get("hits") == 1
+    cluster.set_cuts(apart)
+    await cluster.wait_for_convergence(2)
+    await reset_connections(cluster, client.index)
+    cluster.heal()
+    assert isinstance(await counting, IndeterminateError)
+    assert await cluster.member(0).map("users").get("hits") == 1
+
+
+@simulated(size=3, partition_count=4)
+async def test_members_without_data_give_no_side_the_locks(cluster):
+    for _ in range(2):
+        await cluster.add_member(data=False)
+    await cluster.wait_for_convergence(5)
+    peers = tuple(member.address for member in cluster.members)
+    cluster.partition([0, 1], [2, 3, 4])
+    await until_without(cluster, 0, 2)
+    await cluster.kill(2)
+    await cluster.restart(2, peers=peers)
+    with pytest.raises(NoQuorumError, match="other side of a split"):
+        await _lock(cluster, 2)
