@@ -178,6 +178,7 @@ def run_twice(schedule: Schedule) -> Result:
         if again.trace != result.trace:
             result.violations.append(f"the traces differ: {result.trace} and {again.trace}")
     result.story.clear()
+    gc.collect()  # The collector cannot see how much memory the stores of a run have.
     return result
 
 

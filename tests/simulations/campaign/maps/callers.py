@@ -144,6 +144,7 @@ class Callers:
         assert shelf is not None
         if (value := Reader(shelf.store, lambda: shelf.cells).peek(work, key)) is not UNKNOWN:
             call = self._begin(f"store{host.index}", work, key, "get")
+            call.tables.append(self._watch.last_of[host.index])
             call.started_at = call.ended_at = self._watch.now + 1e-9
             call.outcome, call.result = Outcome.OK, value and decode_value(value)
 

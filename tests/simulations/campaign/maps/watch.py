@@ -42,6 +42,8 @@ class Watch:
         """All tables that have taken effect, in that order."""
         self.served: dict[int, list[float]] = {}
         """The first and the last instant at which each was seen to serve."""
+        self.last_of: dict[int, Table] = {}
+        """The last table of each host. Its workers still read by that when the member has died."""
         self.clusters: dict[int, int] = {}
         """For each table: the first table of its cluster."""
         self.kinds: set[str] = set()
@@ -205,6 +207,7 @@ class Watch:
 
     def _on_effect(self, host: Host, table: Table) -> None:
         self._step("tables")
+        self.last_of[host.index] = table
         if table.id not in self.effective:
             self._say(f"effective {table.version} on m{host.index}")
             self.served[table.id] = [self.now, self.now]
