@@ -74,13 +74,18 @@ class Healer:
         row = table.rows[message.partition]
         if peer.member != row.owner or all(one.source != me for one in row.healing):
             raise NotOwnerError("the table does not name this member as a source")
-        marks, is_known = message.marks, True
+        marks, is_known, history = (
+            message.marks,
+            True,
+            self._replicas.get(message.partition).history,
+        )
         if marks is None:
-            marks = self._replicas.get(message.partition).history.written_since(message.since)
+            marks = history.written_since(message.since, message.shared)
         if marks is None:
             marks = [mark for mark in self._replicas.marks(message.partition) if mark[0] == RECORD]
             is_known = False
-        return Written(self._replicas.export(marks, STEP_ROWS), marks, is_known)
+        changes = self._replicas.export(marks, STEP_ROWS)
+        return Written(changes, marks, is_known, history.number_at(message.since))
 
     def healed(self) -> tuple[int, ...]:
         """Return the partitions that are healed, and whose holders have the outcome."""
@@ -129,11 +134,11 @@ class Healer:
         if any(one.source not in table.present for one in healings):
             return
         for healing in (one for one in healings if one not in self._done.get(lead, ())):
-            theirs, is_known = await self._fetch(table, lead.partition, healing)
+            theirs, is_known, shared = await self._fetch(table, lead, healing)
             if self._owner.leads.get(lead.partition) is not lead or lead.row.healing != healings:
                 return
             own, held = (
-                lead.history.written_since(healing.since),
+                lead.history.written_since(healing.since, None if healing.is_blank else shared),
                 set(self._replicas.marks(lead.partition)),
             )
             taken, dropped = merge(healing, theirs, own, held)
@@ -149,9 +154,10 @@ class Healer:
         self._done[lead] = healings
 
     async def _fetch(
-        self, table: Table, partition: int, healing: Healing
-    ) -> tuple[list[Change], bool]:
-        changes, is_known, request = list[Change](), True, Reconcile(partition, healing.since)
+        self, table: Table, lead: Lead, healing: Healing
+    ) -> tuple[list[Change], bool, int]:
+        changes, is_known = list[Change](), True
+        request = Reconcile(lead.partition, healing.since, lead.history.number_at(healing.since))
         while True:
             reply = await self._rpc.call(table.addresses[healing.source], request, timeout=10.0)
             if not isinstance(reply, Written):
@@ -159,8 +165,8 @@ class Healer:
             changes += reply.changes
             is_known &= reply.is_known
             if not reply.rest:
-                return changes, is_known
-            request = Reconcile(partition, healing.since, reply.rest)
+                return changes, is_known, reply.shared
+            request = Reconcile(lead.partition, healing.since, request.shared, reply.rest)
 
     def _count(
         self, theirs: Iterable[Change], taken: Iterable[Change], dropped: Collection[Mark]

@@ -110,12 +110,20 @@ class History:
                 return self.changed_after(number)
         return None
 
-    def written_since(self, version: int) -> list[Mark] | None:
-        """Return the rows written under tables after `version`, or None if the log does not reach back."""
+    def number_at(self, version: int) -> int:
+        """Return the number of the last record under tables up to `version`."""
+        starts = (start for epoch, start in self.lineage if version_of(epoch) > version)
+        return next(starts, self.number)
+
+    def written_since(self, version: int, shared: int | None = None) -> list[Mark] | None:
+        """Return the rows written since a split after `version`, or None if the log does not reach back.
+
+        `shared` is the other side's `number_at`. Later records were on their way when the split began.
+        """
         if version_of(self.lineage[0][0]) > version or self.lineage[0] == UNKNOWN:
             return None
-        starts = (start for epoch, start in self.lineage if version_of(epoch) > version)
-        return self.changed_after(next(starts, self.number))
+        own = self.number_at(version)
+        return self.changed_after(own if shared is None else min(own, shared))
 
     def changed_after(self, number: int) -> list[Mark] | None:
         """Return the rows of the records after a number, or None if the log does not reach back."""

@@ -96,6 +96,8 @@ class Reconcile(WireMessage, frozen=True, tag=42):
 
     partition: Partition
     since: Version
+    shared: Number
+    """The sender's last record from before the split."""
     marks: list[Mark] | None = None
     """The `rest` of the last response."""
 
@@ -107,3 +109,5 @@ class Written(WireMessage, frozen=True, tag=43):
     rest: list[Mark]
     is_known: bool
     """False if the log does not reach back to the split. The rows then include no entries."""
+    shared: Number
+    """The responder's last record from before the split."""
