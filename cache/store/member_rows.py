@@ -7,6 +7,7 @@ Running loads and the logs of events stay with the owner: a new owner repeats a 
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
@@ -85,7 +86,8 @@ class MemberRows(Rows):
         if not self.run("select 1 from sqlite_schema where name = 'shares'").fetchall():
             with connection:
                 connection.execute(member_schema(self._shard, holdings.count)).fetchall()
-        connection.create_scalar_function("is_reached", self._is_reached, 1)
+        is_reached = functools.partial(MemberRows._is_reached, weakref.proxy(self))  # See `Rows`.
+        connection.create_scalar_function("is_reached", is_reached, 1)
         self.records: _Records = _Records(self)
         self.logs: _Logs = _Logs(self)
         self.is_present = lambda caller: holdings.is_present(caller)  # noqa: PLW0108  # It is set later.

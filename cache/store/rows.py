@@ -7,7 +7,9 @@ the map's change log, and end the right of a running load to store its result.
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import apsw
@@ -134,7 +136,8 @@ class Rows:
         self._change: Callable[[bytes], tuple[bytes, Any]]
         self._outcome: Any = None
         """The argument and the result of the running `change_plain`."""
-        connection.create_scalar_function("changed", self._changed, 1)
+        # The garbage collector cannot see a connection's functions, so they must not hold its owner.
+        connection.create_scalar_function("changed", partial(Rows._changed, weakref.proxy(self)), 1)
         self._shard = shard
         self._header = header
         self.settings = settings

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
+import apsw
 import pytest
 
 from tests.simulations.campaign.run import run_schedule, run_seed
@@ -38,6 +40,16 @@ def test_random_faults_break_no_invariant() -> None:
     counts = sum((Counter(one.counts) for one in results), Counter[str]())
     assert counts["calls ok"] > 1000
     assert min(counts[name] for name in ("calls unknown", "direct reads", "splits healed")) > 0
+
+
+def test_the_stores_of_a_run_are_freed() -> None:
+    gc.collect()
+    before = len(apsw.connections())
+
+    run_seed(MAPS, 0)
+
+    gc.collect()
+    assert len(apsw.connections()) <= before
 
 
 def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
