@@ -442,12 +442,13 @@ class _Logs(Logs):
             self._rows.note_change(LogChange(name, b"", self._spot()))
 
     def export(self, name: str, after: bytes, spot: int) -> LogChange:
-        """Return a log's bounds, and its next messages after a place."""
+        """Return a log's bounds, and its messages from a place on. So pages overlap, and leave no gap."""
         rows: list[LogRow] = []
-        query = "select place, ordinal, start, value from logs where name = ? and place > ? order by place"
+        query = "select place, ordinal, start, value from logs where name = ? and place >= ? order by place"
         for row in self._run(query, (name, after)):
             rows.append(row)
-            if len(rows) == LOG_PAGE or row[2] + len(row[3]) - rows[0][2] > LOG_PAGE_BYTES:
+            is_full = len(rows) == LOG_PAGE or row[2] + len(row[3]) - rows[0][2] > LOG_PAGE_BYTES
+            if is_full and row[0] != after:
                 break
         return LogChange(name, b"", spot, *self._bounds(name), tuple(rows))
 
@@ -456,6 +457,11 @@ class _Logs(Logs):
         self._rows.note_change(change)
         self._run("delete from logs where name = ? and place < ?", (change.name, change.first))
         self._run("delete from logs where name = ? and place > ?", (change.name, change.last))
+        if len(change.rows) > 1:  # The other side of a split may have had messages in between.
+            span = change.rows[0][0], change.rows[-1][0]
+            self._run(
+                "delete from logs where name = ? and place between ? and ?", (change.name, *span)
+            )
         for row in change.rows:
             self._on_write(len(row[3]))
             self._insert(change.name, row, change.spot)

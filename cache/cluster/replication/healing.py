@@ -17,7 +17,9 @@ from cache.cluster.replication.replicas import Replicas
 from cache.cluster.replication.rows import NoteGap, shard_at
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, NotOwnerError, RemoteProtocolError
+from cache.features.stores.operations import PENDING, Adopt
 from cache.logs import GuardedLogger
+from cache.store.addresses import locate_in_cluster
 from cache.store.changes import (
     ENTRY,
     RECORD,
@@ -25,6 +27,7 @@ from cache.store.changes import (
     EntryChange,
     LogChange,
     Mark,
+    RecordChange,
     absence_of,
     mark_of,
 )
@@ -150,8 +153,16 @@ class Healer:
             }.values():
                 if lost not in taken:
                     self._replicas.run(NoteGap(shard_at(lost.spot), lost.name, lost.last))
+            self._adopt(one for one in theirs if mark_of(one) in held)
             self._count(theirs, taken, held.intersection(dropped))
         self._done[lead] = healings
+
+    def _adopt(self, contested: Iterable[Change]) -> None:
+        """Keep the later one where both sides have queued a write for a database."""
+        for one in contested:
+            if isinstance(one, RecordChange) and one.name.startswith(PENDING) and one.value:
+                at = locate_in_cluster(one.name.removeprefix(PENDING), one.key)
+                self._replicas.run(Adopt(at, one.value))
 
     async def _fetch(
         self, table: Table, lead: Lead, healing: Healing

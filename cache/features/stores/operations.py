@@ -202,14 +202,17 @@ class StageInMemory(Stage, frozen=True):
 
 
 class Adopt(Operation[None], frozen=True):
-    """Queues a write that a member has brought from a partition that began empty without it."""
+    """Queues a write from a partition that began empty without it, or from the other side of a split."""
 
     record: bytes
 
     def apply(self, rows: Rows, now: float) -> None:
-        pending = _decode(self.record)
-        if pending.state == "queued" and _read(rows, self.at, now) is None:
+        pending, own = _decode(self.record), _read(rows, self.at, now)
+        is_later = own is None or (own.state == "queued" and own.version < pending.version)
+        if pending.state == "queued" and is_later:
             pending.due, pending.held_until = now, 0.0
+            if own is not None:  # A flusher may be storing that one, and this one must follow.
+                pending.holder, pending.held_until = own.holder, own.held_until
             rows.remove(self.at, now)
             write_pending(rows, self.at, pending)
 

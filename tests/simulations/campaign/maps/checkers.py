@@ -79,7 +79,9 @@ class Excuses:
             return True  # A healing that is repeated finds what it took on both sides.
         # One write reaches both sides if it is repeated, and a sweep counts against all keys of its map.
         attempts = sum(
-            1 + (one.ended_at - one.started_at > 0.01) for one in writes if self.is_in_split(one) or one.outcome is Outcome.UNKNOWN
+            1 + (one.ended_at - one.started_at > 0.01)
+            for one in writes
+            if self.is_in_split(one) or one.outcome is Outcome.UNKNOWN
         )
         return attempts > 1 or (attempts > 0 and write.map == "sweeps")
 
