@@ -17,6 +17,7 @@ from cache.cluster.replication.replicas import Replicas
 from cache.cluster.replication.rows import NoteGap, shard_at
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, NotOwnerError, RemoteProtocolError
+from cache.features.locks import LOCKS
 from cache.features.stores.operations import PENDING, Adopt
 from cache.logs import GuardedLogger
 from cache.store.addresses import locate_in_cluster
@@ -158,11 +159,17 @@ class Healer:
         self._done[lead] = healings
 
     def _adopt(self, contested: Iterable[Change]) -> None:
-        """Keep the later one where both sides have queued a write for a database."""
+        """Keep the later of two queued writes of a key, and the longer of two holds of a lock."""
         for one in contested:
-            if isinstance(one, RecordChange) and one.name.startswith(PENDING) and one.value:
+            if not isinstance(one, RecordChange) or one.value is None:
+                continue
+            if one.name.startswith(PENDING):
                 at = locate_in_cluster(one.name.removeprefix(PENDING), one.key)
                 self._replicas.run(Adopt(at, one.value))
+            elif one.name.startswith(LOCKS):
+                own = self._replicas.export([mark_of(one)], 1)[0]
+                if isinstance(own, RecordChange) and (own.deadline or 0.0) < (one.deadline or 0.0):
+                    self._replicas.take([one], is_copy=False)
 
     async def _fetch(
         self, table: Table, lead: Lead, healing: Healing
