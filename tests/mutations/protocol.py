@@ -89,7 +89,7 @@ PROTOCOL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "both-sides-write-a-key",
         "healing takes a key that both wrote",
-        "healing:merge",
+        "replication:merge",
         assign("is_contested", "False"),
     ),
     Mutation(

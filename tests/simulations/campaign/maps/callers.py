@@ -17,6 +17,7 @@ from typing import Any, Final
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.node import Node
 from cache.cluster.placement.table import Table
+from cache.cluster.placement.timing import Timing
 from cache.cluster.replication.reader import Reader
 from cache.codec import decode_value, encode_key
 from cache.entries import UNKNOWN
@@ -144,7 +145,8 @@ class Callers:
         assert shelf is not None
         if (value := Reader(shelf.store, lambda: shelf.cells).peek(work, key)) is not UNKNOWN:
             call = self._begin(f"store{host.index}", work, key, "get")
-            call.tables.append(self._watch.last_of[host.index])
+            if self._watch.now - host.ended_at < Timing().lease:
+                call.tables.append(self._watch.last_of[host.index])
             call.started_at = call.ended_at = self._watch.now + 1e-9
             call.outcome, call.result = Outcome.OK, value and decode_value(value)
 

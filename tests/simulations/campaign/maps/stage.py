@@ -35,6 +35,7 @@ class Host:
     """The member, once it has started."""
     shelf: Shelf | None = None
     """Its store, for as long as that exists."""
+    ended_at: float = 0.0
     is_leaving: bool = False
     is_silent: bool = False
     """Whether it has no power, so that its port does not even refuse."""
@@ -113,7 +114,7 @@ class Stage:
         if host.process is not None:
             host.process.kill()
         host.process = host.services = host.node = None
-        host.is_leaving = False
+        host.is_leaving, host.ended_at = False, self.world.now
         if self.store == PRIVATE or not keeps_store:
             host.shelf = None
         disk = self.world.disk(host.ip, DATA_DIR)

@@ -43,7 +43,7 @@ class Watch:
         self.served: dict[int, list[float]] = {}
         """The first and the last instant at which each was seen to serve."""
         self.last_of: dict[int, Table] = {}
-        """The last table of each host. Its workers still read by that when the member has died."""
+        """The last table of each host. Its workers read by that for a lease after the member has died."""
         self.clusters: dict[int, int] = {}
         """For each table: the first table of its cluster."""
         self.kinds: set[str] = set()
