@@ -177,7 +177,7 @@ class SocketLines(PlainLines):
         """Return a direct line, or one through a relay if the member's port is out of reach."""
         try:
             try:
-                sock = _dial(address, deadline)
+                sock = _dial(address, (time.monotonic() + deadline) / 2)  # A relay needs time, too.
             except OSError as error:
                 if isinstance(error, ConnectionRefusedError):
                     self._on_refused(address)
