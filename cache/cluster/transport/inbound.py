@@ -266,11 +266,9 @@ class InboundConnection(Connection):
 
     def handle(self, received: list[frames.Frame]) -> None:
         """Handle frames in order until the replies fill the buffer or a client's turn is over."""
-        if self.context.clock.monotonic() - self._proven_at > AGE_MAX:
-            if self.series or any(
-                kind not in (frames.PING, frames.ECHO) for kind, _, _ in received
-            ):
-                self.end_if_stale()
+        is_stale = self.context.clock.monotonic() - self._proven_at > AGE_MAX
+        if is_stale and self.series:
+            self.end_if_stale()
         if self._is_unused and not self.ended:
             self._is_unused = False
             self.on_first_use()
@@ -279,6 +277,8 @@ class InboundConnection(Connection):
             return
         rest = iter(received)
         for kind, request_id, body in rest:
+            if is_stale and kind not in (frames.PING, frames.ECHO):
+                self.end_if_stale()  # An ECHO before this frame may have renewed the proof.
             if self.ended:
                 return
             if self._is_client:
