@@ -201,8 +201,10 @@ class ClientBackend(ClusterBackend):
         return drive(self._has_lost(self._sockets, address, deadline))
 
     def _relays(self, to: Address) -> list[Address]:
-        members = self._members()
-        return [one for one in members if one != to] if to in members else []
+        """Return the members that may reach `to`. A worker's own member shares its broken link."""
+        members, own = self._members(), self.aliases.values()
+        others = [one for one in members if one != to and one not in own] if to in members else []
+        return self.random.sample(others, len(others))
 
     async def _has_lost(self, lines: Lines, address: Address, deadline: float) -> bool:
         """Return whether the cluster has gone on without a member, as another one says."""
