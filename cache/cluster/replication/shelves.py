@@ -13,6 +13,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
 from cache.cluster.replication.shelf import Shelf
 from cache.errors import ConfigError
+from cache.file_locks import HAS_FILE_LOCKS
 from cache.file_owners import make_folders
 from cache.store.folder import Place
 
@@ -39,7 +40,7 @@ def shelf_of(
     with ExitStack() as held:
         if place is not None:
             shelf = make(place, is_kept=True, has_workers=True)
-        elif root and environment.has_folders:
+        elif root and environment.has_folders and HAS_FILE_LOCKS:
             folder = _free_folder(Path(root), held)
             shelf = make(Place(folder / "store", None, config.dump_lifetime), is_kept=True)
         elif root and environment.kept is not None:
