@@ -76,6 +76,7 @@ tasks:
     cmds:
       - task: test-unit
       - task: test-host
+      - task: test-hosts
       - task: test-cluster
       - task: test-structures
       - task: test-consensus
@@ -95,6 +96,10 @@ tasks:
   test-host:
     desc: The store of one host under real processes and servers - kills, reloads, forks, bad input; arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/integration/host -m '{{.ONLY}}' -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+
+  test-hosts:
+    desc: Several hosts under real processes and servers - their members, reloads, faults; arguments after -- go to pytest
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/hosts -m '{{.ONLY}}' -n {{add .JOBS 1}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-cluster:
     desc: Whole clusters, simulated and over real processes - formation, replication, crashes, leaves, joins; arguments after -- go to pytest

@@ -1,4 +1,4 @@
-"""`Keeper`: a worker's part in keeping the member of its host running."""
+"""`MemberKeeper`: a worker's part in keeping the member of its host running."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ START_PATIENCE: Final = 60.0
 """Seconds that a member's start may take beyond its configured waits."""
 
 
-class Keeper:
+class MemberKeeper:
     """Starts the member, starts it again, and relays its log. Any thread may use it, under both drivers.
 
     The member keeps the settings of the worker that started it while a process with those settings lives.
@@ -70,7 +70,7 @@ class Keeper:
         self._card: Card | None = None
         self._came_at = self._launched_at = -math.inf
         self._reported = self._retiring = ""
-        watch(self, Keeper._forked)
+        watch(self, MemberKeeper._forked)
 
     def _forked(self) -> None:
         self._seating = threading.RLock()
@@ -82,6 +82,17 @@ class Keeper:
     def card(self) -> Card | None:
         """The card of the member, or None unless this process has reached it."""
         return self._card if os.getpid() in self._watcher else None
+
+    def resume(self) -> None:
+        """If this host has had a member, count as a worker and keep that running. This never raises.
+
+        After a reload or a restart, the other hosts need it whether or not a request arrives here.
+        """
+        with suppress(CacheError, OSError):  # The first call reports it.
+            if (card := self.files.card()) and card.state != "drained" and not card.is_supervised:
+                self._sit()
+                if not self.files.is_running():
+                    self._launch()
 
     async def reach(self, *, until_serving: bool = False) -> Card:
         """Start the member if necessary, and wait for its start: to its end, or for `operation_timeout`.

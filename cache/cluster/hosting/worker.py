@@ -9,7 +9,7 @@ from cache.asyncio_cleanup import anyio_shield
 from cache.backends.maps import Maps, run_setup, statement_of
 from cache.cluster.client.backend import ClientBackend
 from cache.cluster.config import ClusterConfig
-from cache.cluster.hosting.keeper import Keeper
+from cache.cluster.hosting.keeper import MemberKeeper
 from cache.cluster.hosting.settings import check_quorums
 from cache.cluster.ids import Address
 from cache.cluster.maps import DistributedMap
@@ -29,7 +29,7 @@ SEAT_INTERVAL: Final = 0.005
 class Worker:
     """One opening of an application's cluster, with this process's databases and processors.
 
-    It starts the member at the first call, or at `start`. Any thread and any event loop may use it.
+    The host's first member starts at the first call, or at `start`. Any thread and any event loop may use it.
 
     Raises:
         ConfigError: the hosts in `peers` could never meet a quorum.
@@ -38,7 +38,7 @@ class Worker:
     def __init__(self, config: ClusterConfig) -> None:
         check_quorums(config)
         self.config = config
-        self.member = Keeper(config)
+        self.member = MemberKeeper(config)
         self.backend = ClientBackend(
             config.with_changes(discovery=None),
             place=self.member.files.place,
@@ -49,6 +49,7 @@ class Worker:
         self.maps = Maps(self.backend, config)
         self._node: WorkerNode | None = None
         self._is_set_up = config.setup is None
+        self.member.resume()
 
     @property
     def is_closed(self) -> bool:
@@ -93,7 +94,7 @@ class Worker:
             await sleep(SEAT_INTERVAL)
 
     async def start(self) -> None:
-        """Start the member unless it runs, and wait until it serves. See `Keeper.reach` for the errors."""
+        """Start the member unless it runs, and wait until it serves. `MemberKeeper.reach` has the errors."""
         self.require_open()
         await self.member.reach(until_serving=True)
         await self.backend.connect(self.config.join_timeout)

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import pytest
 import cache
 from cache import SyncCache
 from cache.cluster import MapPolicy, Node, StoreConfig, siblings_config
+from cache.cluster.hosting.process import TERM_PATIENCE
 from cache.errors import ConfigError, JoinRefusedError
 from cache.store.private import network_namespace
 from cache.testing import RecordingStore
@@ -122,6 +124,35 @@ def test_the_member_ends_half_a_minute_after_its_last_worker(host, start):
     until(lambda: not is_running(member))
 
     assert 29 < os.times().elapsed - killed_at < 40
+
+
+def test_a_worker_without_a_call_keeps_the_member_after_a_reload(host):
+    script("shop.set('a', 1)", host.url)
+    member = host.member()
+
+    with opened(host.url):
+        began_at = time.monotonic()
+        os.kill(member, signal.SIGTERM)  # Without a worker, it would end at once.
+        until(lambda: not is_running(member))
+
+        assert time.monotonic() - began_at >= TERM_PATIENCE
+
+
+def test_a_restarted_host_without_a_call_returns_with_its_entries(hosts, start):
+    busy, quiet = both = hosts(2)
+    workers = start(busy.url, quiet.url)
+    until(lambda: workers[0].run(is_settled, 2))
+    workers[0].set("a", 1)
+    for worker in workers:
+        worker.kill()
+    for member in [one.member() for one in both]:
+        os.kill(member, signal.SIGKILL)
+    until(lambda: not any(member_pid(one.folder) for one in both))
+
+    with opened(quiet.url), opened(busy.url) as shop:
+        shop.start()
+
+        assert shop.get("a") == 1
 
 
 def test_any_thread_loop_and_child_may_use_the_cache(host):
