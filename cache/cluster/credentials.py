@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -61,7 +60,7 @@ def user_secret() -> str:
         ConfigError: the file cannot be created, or another user could have written or read it.
     """
     try:
-        if sys.platform == "win32":  # The access list of this folder keeps other users out.
+        if not hasattr(os, "geteuid"):  # On Windows, the folder's access list keeps others out.
             path = Path(os.environ["LOCALAPPDATA"], f"{FOLDER}.secret")
             return _created(path).read_text("ascii")
         # Unlike a store, this fits any /dev/shm. That is writable even in a read-only container.

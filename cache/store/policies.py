@@ -26,12 +26,6 @@ RESOLVED_MAX: Final = 4096
 
 HIDDEN: Final = "\x00"
 """Name prefix of the library's internal maps. `Node.map` rejects it, and their values are never evicted."""
-QUEUE: Final = HIDDEN + "queue:"
-"""Name prefix of the maps that queue writes for a store."""
-INTENTS: Final = HIDDEN + "intents:"
-"""Name prefix of the maps that hold the unfinished writes of write-through."""
-LOCKS: Final = HIDDEN + "lock:"
-"""Name prefix of the maps that hold locks. Their tombstones may be evicted."""
 _GLOB: Final = re.compile(r"[*?\[]")
 
 Inherited = int | Default | None

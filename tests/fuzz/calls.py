@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.calls.messages import Raised, Ran, Read, Run, Watch
+from cache.cluster.calls.messages import Raised, Ran, Read, Run, WatchMarks
 from cache.cluster.calls.operations import CallerOperation
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.encoding import decode_reply, decode_request, encode_message
@@ -94,13 +94,13 @@ class RequestTarget(_MemberTarget):
     def seeds(self, rng: Random) -> list[bytes]:
         put = msgspec.msgpack.encode(Put(locate_in_cluster("m", b"sk"), b"\0v", 1.5, ("tag",)))
         made = [Read("m", PARTITIONS, [0, 3], ["k", (b"i7",)]), Run(1, 1, [(1, 0.5, put)] * 2)]
-        made += [seeds.example(kind, rng) for kind in (Read, Run, Watch) * 5]
+        made += [seeds.example(kind, rng) for kind in (Read, Run, WatchMarks) * 5]
         return list(map(encode_message, made))
 
     def feed(self, data: bytes) -> str:
         try:
             request = decode_request(data)
-            reply = self.serve(request) if isinstance(request, (Read, Run, Watch)) else None
+            reply = self.serve(request) if isinstance(request, (Read, Run, WatchMarks)) else None
         except CacheError as error:
             reply = error
         self.probe(data)

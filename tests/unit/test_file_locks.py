@@ -15,7 +15,8 @@ import asyncio, os, socket, sys, tempfile
 
 sys.modules["fcntl"] = None
 sys.modules["uvloop"] = None
-del os.register_at_fork, os.fork, os.O_NOFOLLOW, os.O_CLOEXEC, socket.SO_PEERCRED
+del os.register_at_fork, os.fork, os.geteuid, os.O_NOFOLLOW, os.O_CLOEXEC, socket.SO_PEERCRED
+os.environ["LOCALAPPDATA"] = sys.argv[1]
 
 import cache
 from cache.cluster import ClusterConfig, Node

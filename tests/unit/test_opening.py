@@ -107,9 +107,12 @@ def test_a_near_cache_is_an_option_of_the_map() -> None:
 
 def test_certificates_are_options_with_a_dot() -> None:
     """All three are needed."""
-    url = f"{CLUSTER}?secret={SECRET}&tls.certificate=c.pem&tls.key=k.pem&tls.ca=a.pem"
+    query = f"secret={SECRET}&tls.certificate=c.pem&tls.key=k.pem&tls.ca=a.pem"
+    config = config_of(f"cluster://127.0.0.1:0/users?{query}")
 
-    assert TlsConfig(certificate="c.pem", key="k.pem", ca="a.pem") == config_of(url).tls
+    assert TlsConfig(certificate="c.pem", key="k.pem", ca="a.pem") == config.tls
+    with pytest.raises(ConfigError, match=r"a\.pem': cannot be read"):
+        cache.open(f"{CLUSTER}?{query}")  # A worker reads them before it may drop its privileges.
     with pytest.raises(ConfigError, match=r"tls\.certificate, tls\.key, tls\.ca"):
         cache.open(f"{CLUSTER}?secret={SECRET}&tls.key=k.pem")
 

@@ -52,6 +52,7 @@ UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
     ("cache.cluster.hosting.worker", "cache.cluster.hosting.facade"): "so does a worker's",
     ("cache.cluster.hosting.settings", "cache"): "a member states the version of its release",
     ("cache.cluster.replication.leads", "cache.cluster.replication.feed"): "a link names its feed",
+    ("cache.store.rows", "cache.store.operation"): "rows name the type of the operation that runs",
     ("cache.interface", "cache.namespaces"): "every cache makes namespaces, which are caches",
     ("cache.backends.host", "cache.ports.roles"): "only a URL with a port loads the ports",
 }

@@ -27,7 +27,7 @@ from cache.cluster.calls.messages import (
     Read,
     Routes,
     Run,
-    Watch,
+    WatchMarks,
 )
 from cache.cluster.calls.operations import decode_result, encode_operation, error_of
 from cache.cluster.calls.router import ITEM_BYTES, Lane, Router
@@ -473,7 +473,7 @@ class ClusterBackend(ABC):
         for at in marks:
             owners.setdefault(self.owner_of(at), []).append(at)
         watches = [
-            (address, Watch([(at[2], marks[at]) for at in places], seconds))
+            (address, WatchMarks([(at[2], marks[at]) for at in places], seconds))
             for address, places in owners.items()
             if address is not None
         ]

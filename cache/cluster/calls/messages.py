@@ -66,7 +66,7 @@ class Ran(WireMessage, frozen=True, tag=53):
     outcomes: list[bytes | Code | Raised]
 
 
-class Watch(WireMessage, frozen=True, tag=54):
+class WatchMarks(WireMessage, frozen=True, tag=54):
     """Waits until one of some addresses has another mark. The response is `Marks`."""
 
     marks: list[tuple[Spot, int]]

@@ -1,4 +1,4 @@
-"""`Presence`: the callers that are connected to a member. Pure."""
+"""`CallerPresence`: the callers that are connected to a member. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MOVE_GRACE: Final = 10.0
 """Seconds in which a caller may find the new owner of its loads and subscriptions."""
 
 
-class Presence:
+class CallerPresence:
     """Tells whether a caller still runs, as far as its connections show."""
 
     def __init__(self) -> None:

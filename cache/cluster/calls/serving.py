@@ -24,10 +24,10 @@ from cache.cluster.calls.messages import (
     Read,
     Run,
     Values,
-    Watch,
+    WatchMarks,
 )
 from cache.cluster.calls.operations import TEXT_MAX, decode_operation, raised
-from cache.cluster.calls.presence import Presence
+from cache.cluster.calls.presence import CallerPresence
 from cache.cluster.config import ClusterConfig
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Row, Table
@@ -110,10 +110,10 @@ class Server:
         self._store = self._shelf.store
         self._placement = placement
         self._clock = clock
-        self._presence = Presence()
+        self._presence = CallerPresence()
         self._room = message_bytes(config.limits.frame_bytes_max)
         """Once a response has this many bytes, the caller gets the other results by asking again."""
-        self._watches: dict[tuple[int, int], dict[asyncio.Future[Reply], Watch]] = {}
+        self._watches: dict[tuple[int, int], dict[asyncio.Future[Reply], WatchMarks]] = {}
         self._signal_count = 0
         self._has_quorums = (
             max(config.member_quorum or 1, config.read_quorum, config.write_quorum or 1) > 1
@@ -125,7 +125,7 @@ class Server:
         self.handlers: dict[type, Callable[[Any, Peer], Reply | asyncio.Future[Reply]]] = {
             Read: self._on_read,
             Run: self._on_run,
-            Watch: self._on_watch,
+            WatchMarks: self._on_watch,
         }
         """The handlers by type of request. This member's own calls use them, too."""
         for kind, handler in self.handlers.items():
@@ -295,7 +295,7 @@ class Server:
 
     # -- waits ---------------------------------------------------------------------------------
 
-    def _on_watch(self, message: Watch, peer: Peer) -> Reply | asyncio.Future[Reply]:
+    def _on_watch(self, message: WatchMarks, peer: Peer) -> Reply | asyncio.Future[Reply]:
         if any(self._mark(spot) != mark for spot, mark in message.marks):
             return self._marks_now(message)
         loop = asyncio.get_running_loop()
@@ -306,7 +306,7 @@ class Server:
         woken.add_done_callback(lambda _: timer.cancel())
         return woken
 
-    def _end_watch(self, woken: asyncio.Future[Reply], message: Watch) -> None:
+    def _end_watch(self, woken: asyncio.Future[Reply], message: WatchMarks) -> None:
         if woken.done():
             return
         for watched in set(message.marks):
@@ -315,7 +315,7 @@ class Server:
                 del self._watches[watched]
         woken.set_result(self._marks_now(message))
 
-    def _marks_now(self, message: Watch) -> Marks:
+    def _marks_now(self, message: WatchMarks) -> Marks:
         return Marks([self._mark(spot) for spot, _ in message.marks])
 
     def _mark(self, spot: int) -> int:

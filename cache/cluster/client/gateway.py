@@ -1,7 +1,7 @@
 """The member's side of `ClusterClient`: sends the partition table, and serves `RemoteMember`.
 
-`Call` runs a map's method on this member. A client's map must reach the owners at their advertised addresses,
-but the command line must also work through one forwarded port.
+`CallMap` runs a map's method on this member. A client's map must reach the owners at their advertised
+addresses, but the command line must also work through one forwarded port.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgpack
 
 from cache.cluster.client.member import pack, unpack
-from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
+from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
 from cache.cluster.maps import DistributedMap
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply
@@ -58,11 +58,11 @@ class Gateway:
         self._map_of = map_of
         self._inspect = inspect
         self._drain = drain
-        rpc.register(Call, self._on_call)
+        rpc.register(CallMap, self._on_call)
         rpc.register(Inspect, self._on_inspect)
         rpc.register(Drain, self._on_drain)
 
-    async def _on_call(self, message: Call, peer: Peer) -> Reply:
+    async def _on_call(self, message: CallMap, peer: Peer) -> Reply:
         if message.method not in METHODS:
             raise RemoteProtocolError(f"no map method {message.method!r}; there are {METHODS}")
         arguments = unpack(message.arguments)

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 import msgpack
 
 from cache.cluster.admission.messages import ReviewJoins
-from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
+from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
 from cache.cluster.ids import Address
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Request
@@ -45,7 +45,9 @@ class RemoteMember:
     async def call(self, map_name: str, method: str, **arguments: object) -> Any:
         """Run a method of `DistributedMap` on the member. Omitted arguments take the member's defaults."""
         # Any: what the map's method returns.
-        return await self._request(Call(map_name, method, pack(arguments)), Called, self._timeout)
+        return await self._request(
+            CallMap(map_name, method, pack(arguments)), Called, self._timeout
+        )
 
     async def inspect(self, what: str) -> Any:
         """Return a report of the member about itself. `Node.inspect` lists the values of `what`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cache.cluster.wire.messages import WireMessage
 
 
-class Call(WireMessage, frozen=True, tag=80):
+class CallMap(WireMessage, frozen=True, tag=80):
     """Any connection to any member: run a map operation as if called there. The response is `Called`."""
 
     map: str

@@ -46,7 +46,7 @@ COUNTS: Final = (
 )
 
 
-class Run:
+class Streak:
     """The verifications of one partition since its last gap. None of them renews an earlier run's copy."""
 
     __slots__ = ("progress", "verified_at")
@@ -58,7 +58,7 @@ class Run:
 class Ticket(NamedTuple):
     """The right of a running read to keep its value."""
 
-    run: Run
+    run: Streak
     sent_at: float
 
 
@@ -75,7 +75,7 @@ class Copies:
     def _begin(self) -> None:
         settings = self.settings
         self._lock = threading.RLock()
-        self._runs: dict[int, Run] = {}
+        self._runs: dict[int, Streak] = {}
         self._tickets: dict[bytes, Ticket] = {}
         self._store: Store[tuple[bytes, Ticket]] = Store(
             POLICIES[settings.policy](),
@@ -109,7 +109,7 @@ class Copies:
     def begin_read(self, key: bytes, partition: int, now: float) -> Ticket:
         """Return the ticket of a read. Of concurrent reads, only the first may keep its value."""
         with self._lock:
-            ticket = Ticket(self._runs.get(partition) or Run(), now)
+            ticket = Ticket(self._runs.get(partition) or Streak(), now)
             self._tickets.setdefault(key, ticket)
             return ticket
 
@@ -163,14 +163,14 @@ class Copies:
             self._counts["invalidations"] += self.drop(reply.changed)
             has_gap = False
             for partition, (progress, is_known) in reply.partitions.items():
-                run = self._runs.get(partition) or Run()
+                run = self._runs.get(partition) or Streak()
                 if run.progress != since.get(partition):  # Another response was faster.
                     continue
                 if is_known and run.progress is not None:
                     run.progress, run.verified_at = progress, max(run.verified_at, sent_at)
                 else:
                     has_gap |= run.progress is not None
-                    self._runs[partition] = Run(progress, sent_at)
+                    self._runs[partition] = Streak(progress, sent_at)
             self._counts["gaps"] += has_gap
 
     def counts(self) -> dict[str, int]:

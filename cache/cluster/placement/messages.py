@@ -88,7 +88,7 @@ class Nudge(WireMessage, frozen=True, tag=35):
     """Asks the coordinator for a round."""
 
 
-class Renew(WireMessage, frozen=True, tag=36):
+class RenewLease(WireMessage, frozen=True, tag=36):
     """Requests a lease. The response is `Renewed`."""
 
     version: Version

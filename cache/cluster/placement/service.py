@@ -15,7 +15,15 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.placement import messages
-from cache.cluster.placement.messages import Commit, Gather, Renew, Renewed, Report, Stored, Wish
+from cache.cluster.placement.messages import (
+    Commit,
+    Gather,
+    Renewed,
+    RenewLease,
+    Report,
+    Stored,
+    Wish,
+)
 from cache.cluster.placement.standing import Standing
 from cache.cluster.placement.table import Row, Seat, Table
 from cache.cluster.placement.timing import Timing
@@ -100,7 +108,7 @@ class Placement:
             Gather: self._on_gather,
             messages.Store: self._on_store,
             Commit: self._on_commit,
-            Renew: self._on_renew,
+            RenewLease: self._on_renew,
         }
 
     def _new_standing(self) -> Standing:
@@ -275,7 +283,7 @@ class Placement:
             self._renewing.add(member)
             call = self._rpc.call(
                 table.addresses[member],
-                Renew(table.version),
+                RenewLease(table.version),
                 timeout=self.timing.lease,
                 anybody=True,
             )
@@ -297,7 +305,7 @@ class Placement:
             self.follow_time(reply.now)
             self._holder.on_leases()
 
-    def _on_renew(self, message: Renew, peer: Peer) -> Reply:
+    def _on_renew(self, message: RenewLease, peer: Peer) -> Reply:
         now = self.clock.monotonic()
         is_granted = self.is_started and self.standing.grant(
             self._require_member(peer), message.version, now

@@ -50,7 +50,7 @@ from cache.cluster.raft.outputs import (
     Persist,
     Persisted,
     Propose,
-    Read,
+    ReadIndex,
     ReadReady,
     Reason,
     Received,
@@ -108,7 +108,7 @@ class Consensus:
         match event:
             case Received(message):
                 self._on_message(message, now)
-            case Propose() | Read() | ChangeMembers():
+            case Propose() | ReadIndex() | ChangeMembers():
                 self._on_request(event, now)
             case Transfer(target):
                 if self._leadership is not None:
@@ -241,15 +241,15 @@ class Consensus:
 
     # -- requests of this replica ----------------------------------------------------------------
 
-    def _on_request(self, event: Propose | Read | ChangeMembers, now: float) -> None:
+    def _on_request(self, event: Propose | ReadIndex | ChangeMembers, now: float) -> None:
         leadership, request = self._leadership, event.request
-        pending = self._reads if isinstance(event, Read) else self._proposals
+        pending = self._reads if isinstance(event, ReadIndex) else self._proposals
         reason: Reason | None = None
         if leadership is None:
             reason = Reason.NOT_LEADER
         elif len(pending) >= self._replica.config.waiting_max:
             reason = Reason.OVERLOADED
-        elif isinstance(event, Read):
+        elif isinstance(event, ReadIndex):
             leadership.read(request, now, lease=event.lease)
         elif isinstance(event, ChangeMembers):
             reason = leadership.change(request, event.voters, event.learners, now)

@@ -64,7 +64,7 @@ class Propose:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Read:
+class ReadIndex:
     """Request a `ReadReady` once every write acknowledged before this event is applied. Leader only."""
 
     request: int
@@ -107,7 +107,7 @@ class SnapshotMade:
     data: bytes
 
 
-Event = Received | Propose | Read | Cancel | ChangeMembers | Transfer | SnapshotMade
+Event = Received | Propose | ReadIndex | Cancel | ChangeMembers | Transfer | SnapshotMade
 
 
 # -- outputs -------------------------------------------------------------------------------------

@@ -32,7 +32,7 @@ from cache.cluster.raft.outputs import (
     Persist,
     Persisted,
     Propose,
-    Read,
+    ReadIndex,
     ReadReady,
     Reason,
     Received,
@@ -212,7 +212,7 @@ class ReplicaRunner:
             NotLeaderError, NoQuorumError, OverloadedError: the read failed and may be retried.
             ClosedError: this replica was closed or halted.
         """
-        event = Read(request=next(self._ids), lease=lease)
+        event = ReadIndex(request=next(self._ids), lease=lease)
         await self._await(event, timeout, NoQuorumError)
 
     async def change_members(
@@ -232,7 +232,10 @@ class ReplicaRunner:
         self._driver.post(Transfer(target))
 
     async def _await(
-        self, event: Propose | Read | ChangeMembers, timeout: float, timed_out: type[CacheError]
+        self,
+        event: Propose | ReadIndex | ChangeMembers,
+        timeout: float,
+        timed_out: type[CacheError],
     ) -> Applied:
         if self.halted is not None:
             raise ClosedError(f"group {self.group}: this replica stopped: {self.halted}")

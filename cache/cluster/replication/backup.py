@@ -15,7 +15,7 @@ from cache.cluster.replication.messages import (
     Replicate,
     Replicated,
 )
-from cache.cluster.replication.replicas import Replica, Replicas
+from cache.cluster.replication.replicas import PartitionCopy, Replicas
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import exact_decoder
 from cache.errors import NotOwnerError, RemoteProtocolError
@@ -61,7 +61,7 @@ class Backup:
         opened: dict[int, tuple[Position, int]] = {}
         refused: list[int] = []
         changes: list[Change] = []
-        touched: dict[int, Replica] = {}
+        touched: dict[int, PartitionCopy] = {}
         try:
             for item in _decode(whole):
                 replica = self._accept(item, owner)
@@ -97,7 +97,7 @@ class Backup:
             return None
         return bytes(pieces)
 
-    def _accept(self, item: Item, owner: MemberId) -> Replica | None:
+    def _accept(self, item: Item, owner: MemberId) -> PartitionCopy | None:
         replica = self._replicas.held.get(item.partition)
         if replica is None:
             return None
@@ -118,7 +118,7 @@ class Backup:
         return replica if replica.source == owner else None
 
     def _note(
-        self, item: Record | Copy, replica: Replica, changes: list[Change], now: float
+        self, item: Record | Copy, replica: PartitionCopy, changes: list[Change], now: float
     ) -> None:
         history = replica.history
         if isinstance(item, Copy) and replica.doomed is None:

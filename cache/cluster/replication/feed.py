@@ -1,4 +1,4 @@
-"""`Feed`: the stream from an owner to one other member, with the records and copies of all their partitions.
+"""`BackupFeed`: the stream of records and copies from an owner to one other member, for all partitions.
 
 One message is on its way at a time, so items arrive in order, and those that gather meanwhile share the next.
 After a failure, each partition is opened again, and catches up from the position that its replica states.
@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.msgpack import encode
 
 from cache.cluster.ids import Address
-from cache.cluster.replication.leads import Link
+from cache.cluster.replication.leads import BackupLink
 from cache.cluster.replication.messages import (
     Copy,
     Item,
@@ -43,7 +43,7 @@ COPY_ROWS_BUSY: Final = 12
 """Rows of a copy in one message, and that number while callers are being served."""
 
 
-class Feed:
+class BackupFeed:
     """The stream to one member.
 
     Args:
@@ -71,10 +71,10 @@ class Feed:
         self._on_progress = on_progress
         self._lease = lease
         self._piece_bytes = 16 * PIECE_BYTES_MIN
-        self.links: dict[Link, None] = {}
-        self._new: dict[Link, None] = {}
-        self._copying: dict[Link, None] = {}
-        self._queue: list[tuple[Link, Item]] = []
+        self.links: dict[BackupLink, None] = {}
+        self._new: dict[BackupLink, None] = {}
+        self._copying: dict[BackupLink, None] = {}
+        self._queue: list[tuple[BackupLink, Item]] = []
         self.queued_bytes = 0
         self.waits_since = math.inf
         """The store's time since which a message has got no response."""
@@ -84,19 +84,19 @@ class Feed:
         self._pause = 0.0
         self._retry: asyncio.TimerHandle | None = None
 
-    def add(self, link: Link) -> None:
+    def add(self, link: BackupLink) -> None:
         """Begin, or begin again, to bring a replica up to date."""
         link.is_live = link.is_complete = False
         self._copying.pop(link, None)
         self.links[link] = self._new[link] = None
 
-    def remove(self, link: Link) -> None:
+    def remove(self, link: BackupLink) -> None:
         """Send nothing new to a replica."""
         link.is_live = False
         for held in (self.links, self._new, self._copying):
             held.pop(link, None)
 
-    def put(self, link: Link, record: Record, size: int) -> None:
+    def put(self, link: BackupLink, record: Record, size: int) -> None:
         """Queue a record for the next `flush`."""
         self._queue.append((link, record))
         self.queued_bytes += size
@@ -149,7 +149,7 @@ class Feed:
             del self._copying[link]
             room -= 1 + len(changes) + len(past.marks) // 8
 
-    def _send(self, sent: list[tuple[Link, Item]], items: bytes, offset: int) -> None:
+    def _send(self, sent: list[tuple[BackupLink, Item]], items: bytes, offset: int) -> None:
         now, end = self._replicas.store.now(), offset + self._piece_bytes
         self._is_sending, self.waits_since = True, min(self.waits_since, now)
         message = Replicate(next(self._numbers), now, items[offset:end], offset, end < len(items))
@@ -158,7 +158,11 @@ class Feed:
         self._rpc.flush(self._address)
 
     def _on_reply(
-        self, sent: list[tuple[Link, Item]], items: bytes, end: int, call: asyncio.Future[Reply]
+        self,
+        sent: list[tuple[BackupLink, Item]],
+        items: bytes,
+        end: int,
+        call: asyncio.Future[Reply],
     ) -> None:
         self._is_sending = False
         if (
@@ -202,7 +206,7 @@ class Feed:
             self._on_progress()
         self.flush()
 
-    def _on_opened(self, link: Link, position: Position, floor: int) -> bool:
+    def _on_opened(self, link: BackupLink, position: Position, floor: int) -> bool:
         history = link.lead.history
         link.position = position
         if position == history.position and floor <= history.floor:
@@ -229,7 +233,7 @@ class Feed:
         self.flush()
 
 
-def _complete(link: Link, number: int) -> bool:
+def _complete(link: BackupLink, number: int) -> bool:
     """Note that a replica has all records up to `number`, and return whether it is not in sync yet."""
     is_new = not link.is_required
     if is_new:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Protocol
 from cache.cluster.ids import MemberId
 from cache.cluster.placement.table import Row
 from cache.cluster.replication.messages import Position
-from cache.cluster.replication.replicas import Replica
+from cache.cluster.replication.replicas import PartitionCopy
 from cache.cluster.replication.shelf import Shelf
 from cache.store.changes import Mark
 
 if TYPE_CHECKING:
-    from cache.cluster.replication.feed import Feed
+    from cache.cluster.replication.feed import BackupFeed
 
 
 class Waiter(Protocol):
@@ -27,7 +27,7 @@ class Waiter(Protocol):
         """Take note that this member will not confirm the record."""
 
 
-class Link:
+class BackupLink:
     """One other holder of one partition, as its owner sees it.
 
     It is new, then opened, then `is_live`, which lets records flow, and `is_complete` once it has caught up.
@@ -46,7 +46,7 @@ class Link:
         "position",
     )
 
-    def __init__(self, lead: Lead, feed: Feed) -> None:
+    def __init__(self, lead: Lead, feed: BackupFeed) -> None:
         self.lead = lead
         self.feed = feed
         self.is_live = self.is_complete = self.is_whole = False
@@ -74,13 +74,13 @@ class Lead:
         "waiting",
     )
 
-    def __init__(self, replica: Replica, row: Row, shelf: Shelf) -> None:
+    def __init__(self, replica: PartitionCopy, row: Row, shelf: Shelf) -> None:
         self._shelf = shelf
         self.partition = replica.partition
         self.replica = replica
         self.history = replica.history
         self.row = row
-        self.links: dict[MemberId, Link] = {}
+        self.links: dict[MemberId, BackupLink] = {}
         self.confirmed = -1
         """The last record that all required holders have."""
         self.until = -math.inf

@@ -13,9 +13,9 @@ from cache.cluster.ids import MemberId
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Row, Table
 from cache.cluster.placement.timing import DRIFT
-from cache.cluster.replication.feed import Feed
+from cache.cluster.replication.feed import BackupFeed
 from cache.cluster.replication.history import UNKNOWN
-from cache.cluster.replication.leads import Lead, Link
+from cache.cluster.replication.leads import BackupLink, Lead
 from cache.cluster.replication.messages import Call, Record
 from cache.cluster.replication.replicas import Replicas
 from cache.cluster.replication.rows import EndLoads, by_shard
@@ -42,7 +42,7 @@ class Owner:
         self._rpc = rpc
         self._numbers = itertools.count(1)
         self.leads: dict[int, Lead] = {}
-        self.feeds: dict[MemberId, Feed] = {}
+        self.feeds: dict[MemberId, BackupFeed] = {}
         self.called_at = -math.inf
         self.why_unreadable: Callable[[Row], str | None] = lambda _: None
         self._groups: tuple[object, object, list[list[Lead]]] = None, None, []
@@ -148,10 +148,8 @@ class Owner:
 
     def _follow(self, lead: Lead, row: Row, table: Table) -> None:
         earlier, lead.row = lead.row, row
-        if row.epoch != earlier.epoch and lead.confirmed < lead.history.number:
-            self._log_again(lead)
-            if table.rivals:  # The calls come again, and a lock is then refused.
-                lead.abandon_waiters()
+        if row.epoch != earlier.epoch and table.rivals:
+            lead.abandon_waiters()  # The calls come again, and a lock is then refused.
         holders = [member for member in row.holders[1:] if member in table.present]
         for member, link in list(lead.links.items()):
             is_demoted = member in earlier.replicas and member not in row.replicas
@@ -159,24 +157,14 @@ class Owner:
                 link.feed.remove(lead.links.pop(member))
         for member in holders:
             if member not in lead.links:
-                link = lead.links[member] = Link(lead, self._feed(member, table))
+                link = lead.links[member] = BackupLink(lead, self._feed(member, table))
                 link.feed.add(link)
             lead.links[member].is_required |= member in row.replicas
         lead.advance()
 
-    def _log_again(self, lead: Lead) -> None:
-        """Repeat the unconfirmed changes in a new epoch. The other side of a split may lack them."""
-        history, changes = lead.history, list[Change]()
-        marks = history.changed_after(max(lead.confirmed, history.floor)) or []
-        if 0 <= lead.confirmed < history.floor:
-            history.floor = history.number + 1
-        while marks:
-            changes += self._replicas.export(marks, len(marks))
-        self._append(lead, changes, None, b"")
-
-    def _feed(self, member: MemberId, table: Table) -> Feed:
+    def _feed(self, member: MemberId, table: Table) -> BackupFeed:
         if member not in self.feeds:
-            self.feeds[member] = Feed(
+            self.feeds[member] = BackupFeed(
                 table.addresses[member],
                 self._rpc,
                 self._replicas,

@@ -35,7 +35,7 @@ SPINS: Final = 50
 """Attempts at a locked file. Workers write to it only to state their settings and their counts."""
 
 
-class Replica:
+class PartitionCopy:
     """One partition on one member."""
 
     __slots__ = ("doomed", "fence", "history", "partition", "source")
@@ -57,13 +57,13 @@ class Replicas:
     def __init__(self, shelf: Shelf) -> None:
         self.shelf = shelf
         self.store = shelf.store
-        self.held: dict[int, Replica] = {}
+        self.held: dict[int, PartitionCopy] = {}
         self.copied = 0
         """The rows that were sent to replicas that catch up."""
         self.on_upkeep: Callable[[], None] = lambda: None
         """Called when the store has evicted entries beside an operation that was no caller's."""
 
-    def get(self, partition: int) -> Replica:
+    def get(self, partition: int) -> PartitionCopy:
         """Return a replica. One from before a restart knows only its position."""
         if (replica := self.held.get(partition)) is None:
             cells = self.shelf.cells
@@ -71,15 +71,15 @@ class Replicas:
             replica = self._begin(partition, UNKNOWN if cells.doubts[partition] else known)
         return replica
 
-    def _begin(self, partition: int, position: Position) -> Replica:
+    def _begin(self, partition: int, position: Position) -> PartitionCopy:
         bytes_max = max(LOG_BYTES_MIN, LOG_BYTES // self.shelf.count)
-        replica = self.held[partition] = Replica(
+        replica = self.held[partition] = PartitionCopy(
             partition, History(position, self.store.now(), bytes_max)
         )
         self.save(replica)
         return replica
 
-    def save(self, replica: Replica) -> None:
+    def save(self, replica: PartitionCopy) -> None:
         """Note that a replica's rows are those of its last record."""
         cells, partition, history = self.shelf.cells, replica.partition, replica.history
         cells.doubts[partition] = 1

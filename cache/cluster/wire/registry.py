@@ -6,10 +6,19 @@ A new message needs an unused tag and a place in one of these unions.
 from __future__ import annotations
 
 from cache.cluster.admission.messages import JoinVerdict, RequestApproval, ReviewJoins
-from cache.cluster.calls.messages import FetchRoutes, Marks, Ran, Read, Routes, Run, Values, Watch
+from cache.cluster.calls.messages import (
+    FetchRoutes,
+    Marks,
+    Ran,
+    Read,
+    Routes,
+    Run,
+    Values,
+    WatchMarks,
+)
 from cache.cluster.client.messages import (
-    Call,
     Called,
+    CallMap,
     CallShard,
     Drain,
     Inspect,
@@ -30,8 +39,8 @@ from cache.cluster.placement.messages import (
     Commit,
     Gather,
     Nudge,
-    Renew,
     Renewed,
+    RenewLease,
     Report,
     Store,
     Stored,
@@ -74,15 +83,15 @@ OneWayMessage = RaftEnvelope | ReplicaGone | LeaderElected | Nudge
 """One-way messages. They get no reply, and are lost if the link is down."""
 
 Internal = (StreamPing | PushPull | CallBack | CompareMembers | FetchRoutes) | (
-    Gather | Store | Commit | Renew | Replicate | Reconcile
+    Gather | Store | Commit | RenewLease | Replicate | Reconcile
 )
 """The requests of membership, placement and replication. They have a reserve, see `fits_reserve`."""
 
 Request = (
     Internal
-    | (Read | Run | Watch)
+    | (Read | Run | WatchMarks)
     | (FindGroup | KnowGroup | DiscardGroup | ReserveMember | EnlistReplica | OfferGroup)
-    | (CallGroup | QueryGroup | Call | CallShard | Inspect | Drain)
+    | (CallGroup | QueryGroup | CallMap | CallShard | Inspect | Drain)
     | (LocateGroup | RelayToLeader | GiveUpGroup | CallWorker | TakeCalls | FinishCall | FindDead)
     | (Verify | EditRows | LoadRows | Execute)
     | (RequestApproval | ReviewJoins | Traced)

@@ -14,7 +14,7 @@ import pytest
 
 from cache.cluster.calls.messages import FetchRoutes, Raised, Ran, Read, Run
 from cache.cluster.client.client import member_at
-from cache.cluster.client.messages import Call
+from cache.cluster.client.messages import CallMap
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.membership.messages import MemberRecord
@@ -265,13 +265,13 @@ async def test_requests_of_a_stranger_change_nothing_and_get_no_answer(node: Nod
 @pytest.mark.parametrize(
     "request_",
     [
-        Call("m", "get", b"\x81\xa3key" + b"\x91" * 5000 + b"\x01"),  # deep nesting
-        Call("m", "get", b"\x81\xa3key\xdd\xff\xff\xff\xff"),  # 2^32 - 1 elements
-        Call("m", "get", b"\xc1"),
-        Call("m", "get", b"\x81\x90\x01"),  # a list as a name
-        Call("m", "get", b"\x81\x01\x01"),  # a number as a name
-        Call("m", "__class__", b"\x80"),
-        Call("m" * 1000, "get", b"\x81\xa3key\x01"),
+        CallMap("m", "get", b"\x81\xa3key" + b"\x91" * 5000 + b"\x01"),  # deep nesting
+        CallMap("m", "get", b"\x81\xa3key\xdd\xff\xff\xff\xff"),  # 2^32 - 1 elements
+        CallMap("m", "get", b"\xc1"),
+        CallMap("m", "get", b"\x81\x90\x01"),  # a list as a name
+        CallMap("m", "get", b"\x81\x01\x01"),  # a number as a name
+        CallMap("m", "__class__", b"\x80"),
+        CallMap("m" * 1000, "get", b"\x81\xa3key\x01"),
         Read("m", 16, [0], [(b"no key",)]),
         Replicate(1, 0.0, b"\x90"),
     ],

@@ -22,7 +22,7 @@ from cache.cluster.credentials import user_token
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
-from cache.cluster.replication.feed import Feed
+from cache.cluster.replication.feed import BackupFeed
 from cache.errors import ConfigError, NoQuorumError
 from tests.integration.http_client import fetch, free_address
 from tests.integration.waiting import eventually
@@ -100,7 +100,7 @@ async def test_a_new_member_is_ready_once_no_partition_lacks_a_replica() -> None
     """A rollout would otherwise stop all old members before the new ones have their entries."""
     async with node_with() as old, AsyncExitStack() as stack:
         await old.map("users").set("ada", 1)
-        with patch.object(Feed, "_copy"):
+        with patch.object(BackupFeed, "_copy"):
             new = await stack.enter_async_context(node_with(peers=(old.address,)))
             answer = await fetch(new.http_address, "/readyz")
             old_status = (await fetch(old.http_address, "/readyz")).status

@@ -6,7 +6,7 @@ from random import Random
 from typing import Final
 
 from cache.cluster.raft.messages import Kind
-from cache.cluster.raft.outputs import Cancel, Propose, Read, Reason, Role
+from cache.cluster.raft.outputs import Cancel, Propose, ReadIndex, Reason, Role
 from cache.cluster.raft.sessions import Applied, Effect
 from tests.simulations.raft.world import Host, World
 
@@ -67,7 +67,7 @@ class Client:
             self._wait()
 
         request = host.ask(answer)
-        host.post(Read(request=request, lease=lease))
+        host.post(ReadIndex(request=request, lease=lease))
         self._give_up_later(host, request)
 
     def _write(self, host: Host) -> None:

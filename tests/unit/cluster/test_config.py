@@ -16,14 +16,12 @@ from cache.cluster.config import (
     ConsistentConfig,
     GossipConfig,
     LimitsConfig,
-    StoreConfig,
     TlsConfig,
 )
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.file import PeersFile
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
-from cache.testing import RecordingStore
 
 PRESETS: list[Callable[..., ClusterConfig]] = [
     ClusterConfig.local,
@@ -33,21 +31,8 @@ PRESETS: list[Callable[..., ClusterConfig]] = [
 
 SECONDS = [0, -1.0, float("inf"), float("nan"), "1", True, None]
 COUNTS = [0, -1, 1.5, "2", True, None]
-CLUSTER_SECONDS = (
-    "operation_timeout",
-    "join_timeout",
-    "leave_timeout",
-    "tombstone_lifetime",
-    "anti_entropy_interval",
-)
-CLUSTER_COUNTS = (
-    "partition_count",
-    "replica_count",
-    "read_quorum",
-    "member_quorum",
-    "migration_parallelism",
-    "chunk_window",
-)
+CLUSTER_SECONDS = ("operation_timeout", "join_timeout", "leave_timeout")
+CLUSTER_COUNTS = ("partition_count", "replica_count", "read_quorum")
 GOSSIP_SECONDS = (
     "probe_interval",
     "probe_timeout",
@@ -152,9 +137,9 @@ def test_every_limit_must_be_a_count(field: str) -> None:
         ("data", 1),
         ("weight", 1001),
         ("weight", 1.0),
-        ("chunk_bytes", 1023),
-        ("chunk_bytes", 4096.0),
-        ("chunk_bytes", 16 * 1024 * 1024),
+        ("member_quorum", 0),
+        ("member_quorum", 1.5),
+        ("member_quorum", True),
         ("limits", None),
         ("write_quorum", 0),
         ("write_quorum", 3),
@@ -164,19 +149,6 @@ def test_every_limit_must_be_a_count(field: str) -> None:
 def test_bad_value_names_its_field(field: str, value: object) -> None:
     """A bad value raises at construction, naming field, value and rule."""
     _refused_as(field, lambda: ClusterConfig.local(**{field: value}))
-
-
-def test_a_chunk_fits_into_a_frame_twice() -> None:
-    """The cutter lets a chunk reach twice its size. A copy with such a chunk would never complete."""
-    limits = LimitsConfig(frame_bytes_max=100_000, value_bytes_max=10_000, key_bytes_max=1000)
-
-    _refused_as("chunk_bytes", lambda: ClusterConfig.local(limits=limits, chunk_bytes=56_000))
-
-
-def test_the_default_chunk_fits_into_the_smallest_frame() -> None:
-    limits = LimitsConfig(frame_bytes_max=64 * 1024 + 2, value_bytes_max=1, key_bytes_max=1)
-
-    assert ClusterConfig().chunk_bytes == ClusterConfig.local(limits=limits).chunk_bytes
 
 
 def test_secret_is_not_repeated_in_its_error() -> None:
@@ -428,18 +400,3 @@ def test_a_change_of_directory_moves_no_configured_path(
     copy = dataclasses.replace(settings)
 
     assert [str(tmp_path / name) for name in names] == [getattr(copy, name) for name in names]
-
-
-@pytest.mark.parametrize(
-    "other",
-    [
-        {"write_quorum": 1},
-        {"read_quorum": 2},
-        {"stores": {"m": StoreConfig(store=RecordingStore())}},
-    ],
-    ids=lambda other: next(iter(other)),
-)
-def test_backups_cannot_be_deferred_if_another_setting_needs_them(other: dict[str, Any]) -> None:
-    # Any: settings of the cluster.
-    with pytest.raises(ConfigError, match=r"defer_backups.*need the backups"):
-        ClusterConfig.local(defer_backups=True, **other)

@@ -14,7 +14,7 @@ from cache.clock import SystemClock
 from cache.cluster import Node
 from cache.cluster.client.client import ClusterClient, member_at
 from cache.cluster.client.member import RemoteMember, unpack
-from cache.cluster.client.messages import Call, Called, Drain, Inspect, Inspected
+from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.scope import Scope
@@ -56,7 +56,7 @@ class FakeMember:
         )
 
     async def start(self) -> None:
-        self._rpc.register(Call, self._on_call)
+        self._rpc.register(CallMap, self._on_call)
         self._rpc.register(Inspect, self._on_inspect)
         self._rpc.register(Drain, self._on_drain)
         self.address = await self._transport.listen(lambda _, __: None, self._rpc.accept)
@@ -67,7 +67,7 @@ class FakeMember:
         await self._scope.close()
         await self._transport.close()
 
-    def _on_call(self, message: Call, _: Peer) -> Reply | Awaitable[Reply]:
+    def _on_call(self, message: CallMap, _: Peer) -> Reply | Awaitable[Reply]:
         if self.error is not None:
             raise self.error
         arguments = unpack(message.arguments)

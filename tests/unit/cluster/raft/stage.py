@@ -56,7 +56,7 @@ from cache.cluster.raft.outputs import (
     Persist,
     Persisted,
     Propose,
-    Read,
+    ReadIndex,
     ReadReady,
     Received,
     Restore,
@@ -290,11 +290,11 @@ class Stage:
 
     def _do_read(self, name: str, *words: str) -> None:
         request, _ = self._ask(name, words)
-        self._turn(self.actors[name], Read(request=request))
+        self._turn(self.actors[name], ReadIndex(request=request))
 
     def _do_lease(self, name: str, *words: str) -> None:
         request, _ = self._ask(name, words)
-        self._turn(self.actors[name], Read(request=request, lease=True))
+        self._turn(self.actors[name], ReadIndex(request=request, lease=True))
 
     def _do_members(self, name: str, *words: str) -> None:
         request, values = self._ask(name, words)

@@ -38,7 +38,7 @@ from cache.cluster.raft.outputs import (
     Persist,
     Persisted,
     Propose,
-    Read,
+    ReadIndex,
     ReadReady,
     Reason,
     Received,
@@ -228,7 +228,7 @@ def test_a_single_voter_needs_nobody() -> None:
     kinds = [type(output) for output in consensus.take_outputs()]
     assert kinds.index(Persist) < kinds.index(Apply)
 
-    consensus.handle(Read(request=1), LATER)
+    consensus.handle(ReadIndex(request=1), LATER)
 
     assert ReadReady(1) == only(consensus.take_outputs(), ReadReady)
 
@@ -238,7 +238,7 @@ def test_a_late_heartbeat_answer_counts_for_its_own_round_only() -> None:
     consensus = machine()
     lead(consensus)
     step(consensus, AppendReply(GROUP, OTHER, consensus.term, True, 2))
-    consensus.handle(Read(request=1), LATER)
+    consensus.handle(ReadIndex(request=1), LATER)
     sends = [one for one in consensus.take_outputs() if isinstance(one, Send)]
     beats = [one.message for one in sends if isinstance(one.message, Heartbeat)]
     round_ = beats[0].round
@@ -256,7 +256,7 @@ def test_a_round_from_the_future_is_taken_for_the_latest() -> None:
     lead(consensus)
     step(consensus, HeartbeatReply(GROUP, OTHER, consensus.term, 2**60))
 
-    consensus.handle(Read(request=1), LATER)
+    consensus.handle(ReadIndex(request=1), LATER)
 
     assert not [one for one in consensus.take_outputs() if isinstance(one, ReadReady)]
 
