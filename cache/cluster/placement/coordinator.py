@@ -254,12 +254,18 @@ def _timekeepers(verdict: Verdict, survey: Survey, me: MemberId) -> Iterable[Mem
 
 
 def _log(table: Table, verdict: Verdict, survey: Survey) -> None:
-    if (base := verdict.base) is None:
-        if any(report.table for report in survey.reports.values()):
-            logger.warning(
-                "cluster.begun_empty: a member that may have later writes has not returned"
-            )
-    elif lost := len(table.lost_since(base)):
+    base = verdict.base
+    if dropped := [
+        one.seat.address
+        for one in survey.reports.values()
+        if one.table and one.table not in verdict.forks and not table.is_related_to(one.table)
+    ]:
+        logger.warning(
+            "cluster.begun_empty members=%s: they drop their entries, because a store that may have had"
+            " later writes is late or lost",
+            ",".join(dropped),
+        )
+    if base is not None and (lost := len(table.lost_since(base))):
         logger.warning("partitions.lost count=%d: no member with all their writes is left", lost)
     if table.rivals and not (base and base.rivals):
         names = ", ".join(seat.address for seat in table.rivals)
