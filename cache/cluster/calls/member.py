@@ -55,7 +55,7 @@ class MemberBackend(ClusterBackend):
         self._rpc = rpc
         self._guard = guard
         self._lines = LoopLines(rpc, (rpc.address, server.handlers))
-        self._reader = Reader(shelf.store, lambda: shelf.cells)
+        self._reader = Reader(shelf.store, lambda: shelf.cells if shelf.is_whole else None)
         self._waiters = TopicWaiters()
         self.known_counts = KnownCounts(self)
         placement.subscribe(self._on_table)

@@ -147,6 +147,8 @@ class Server:
             keys = [key if type(key) is str else decode_key(key[0]) for key in keys]
         room = self._room
         values: list[Any] = self._store.peek_many(message.map, keys, room)  # Any: values and codes
+        if not self._shelf.is_whole:
+            return Values([MOVED] * len(keys))
         now = self._owner.called_at = self._store.now()
         for index, value in enumerate(values):
             if readable[partitions[index]] <= now or value is UNKNOWN:

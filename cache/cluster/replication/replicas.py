@@ -90,7 +90,7 @@ class Replicas:
         """Run an operation. The caller must take its changes from `Files.committed`.
 
         Raises:
-            UnavailableError: a stopped worker is in the way.
+            UnavailableError: a stopped worker is in the way, or the store has just lost rows.
         """
         for _ in range(SPINS):
             try:
@@ -104,6 +104,10 @@ class Replicas:
                 self.store.files.header.numbers[VOIDS] += 1
                 self.shelf.cells.end_reads()
                 raise
+            finally:
+                if not self.shelf.is_whole:
+                    self.store.files.committed = []
+                    raise UnavailableError("this member's store has lost rows")
         raise UnavailableError(reason)
 
     def run(self, operation: Operation[R]) -> R:

@@ -73,6 +73,7 @@ class Shelf:
         self.caller = 0
         self.is_present: Callable[[int], bool] = lambda _: True
         self._life = rng.getrandbits(48)
+        self._marks = 0, 0
         self._table: Table | None = None
         self._awaits_dumps = False
 
@@ -80,6 +81,12 @@ class Shelf:
     def is_used(self) -> bool:
         """Whether a caller's write has reached this store, or an import of dumps has ended."""
         return bool(self.cells.numbers[USED])
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether no rows were lost since `refresh`. Ask after an access, which may have found the loss."""
+        numbers = self.store.files.header.numbers
+        return (numbers[LIFE], numbers[VOIDS]) == self._marks
 
     @property
     def is_held(self) -> bool:
@@ -133,7 +140,7 @@ class Shelf:
         if files.is_closed or name == self.id:
             return False
         self.cells.end_reads()
-        self.id, self._table = name, None
+        self.id, self._marks, self._table = name, (numbers[LIFE], numbers[VOIDS]), None
         if life is not None:
             self.cells = Cells.create(life.folder / FILE)
             with suppress(FileNotFoundError, msgspec.MsgspecError):

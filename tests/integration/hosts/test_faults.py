@@ -1,9 +1,11 @@
 """Hosts keep their promises while their members are killed or frozen."""
 
 import os
+import shutil
 import signal
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from operator import methodcaller
 
 import pytest
@@ -45,6 +47,31 @@ def test_a_kill_of_a_member_under_load_loses_no_write(hosts, start, tmp_path):
     numbers = sorted(number for worker in workers for number in worker.result())
     assert numbers == list(range(1, watcher.get("count") + 1))
     assert sorted(watcher.get_many([f"order:{one}" for one in numbers]).values()) == numbers
+
+
+def add_to_all(shop, keys, rounds):
+    """Count with many threads, so that some call always arrives just after the loss."""
+
+    def count(key):
+        return [(shop.get(key), shop.incr(key)) for _ in range(rounds)]
+
+    with ThreadPoolExecutor(len(keys)) as pool:
+        return list(pool.map(count, keys))
+
+
+def test_a_member_whose_store_is_removed_leaves_its_keys_to_the_backups(hosts, start):
+    all_hosts = hosts(3)
+    _, worker, watcher = start(*(host.url for host in all_hosts))
+    until(lambda: watcher.run(is_settled, 3))
+    keys = [f"count:{number}" for number in range(32)]
+    worker.set_many(dict.fromkeys(keys, 0))
+    worker.begin(add_to_all, keys, 300)
+    until(lambda: watcher.get(keys[0]))
+
+    (store,) = all_hosts[0].folder.glob("shop.store-cluster*")
+    shutil.rmtree(store, ignore_errors=True)  # Its processes are already making another.
+
+    assert worker.result() == [[(done, done + 1) for done in range(300)]] * len(keys)
 
 
 def take_lock(shop):
