@@ -311,11 +311,13 @@ async def keeping(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
 
 @pytest.fixture(
     params=sorted(
-        name for name in {**KEEPING, **ON_SERVERS} if not name.endswith("through a client")
+        name
+        for name in {**KEEPING, **ON_SERVERS}
+        if not name.endswith(("through a client", "of three members"))
     )
 )
 async def holding(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
-    """Each cache whose statistics count its entries. A client's entries are on the members."""
+    """Each cache that holds all its entries. Clients and members count only what they hold."""
     async with subject_of(request) as subject:
         yield subject
 

@@ -130,6 +130,8 @@ class ClusterBackend(ABC):
     def __init__(self, config: ClusterConfig, clock: Clock, rng: Random) -> None:
         self.config = config
         self.timeout = config.operation_timeout
+        self._patience = self.timeout - min(PAUSE_MAX, self.timeout / 10)
+        """The time for a call's attempts. In the rest, it looks for the routes of the next call."""
         self.monotonic = self.now = clock.monotonic
         self.wall = clock.wall
         self.random = rng
@@ -212,23 +214,23 @@ class ClusterBackend(ABC):
     async def pause(self, lines: Lines, hint: Address | None, began_at: float) -> bool:
         """Look for newer routes, and wait a little without them. Return False once the time is up."""
         routes, waited = self.routes, self.monotonic() - began_at
-        if waited >= self.timeout:  # One attempt at a silent owner may use up every call's time.
+        if waited >= self._patience:
             with suppress(CacheError):
-                await self._find_routes(lines, None, self.monotonic() + PAUSE_MAX)
+                await self._find_routes(lines, None, began_at + self.timeout)
             return False
         self.retries += 1
-        await self._find_routes(lines, hint, began_at + self.timeout)
+        await self._find_routes(lines, hint, began_at + self._patience)
         if self.routes is routes:
             seconds = min(PAUSE_MIN + waited / 8, PAUSE_MAX) + self._pausing * PAUSE_SHARE
             self._pausing += 1
             try:
-                await self._wait_for_routes(min(seconds, self.timeout - waited))
+                await self._wait_for_routes(min(seconds, self._patience - waited))
             finally:
                 self._pausing -= 1
         return self._has_time(began_at)
 
     def _has_time(self, began_at: float) -> bool:
-        return self.monotonic() - began_at < self.timeout
+        return self.monotonic() - began_at < self._patience
 
     async def _wait_for_routes(self, seconds: float) -> None:
         await sleep(seconds)
@@ -261,7 +263,7 @@ class ClusterBackend(ABC):
             key = keys[0]
             known = router.targets.get(name, _NO_TARGETS).get(key) if type(key) is str else None
             if (target := known or router.target(name, key)) is not None:
-                outcome = await lines.read(target, self.timeout)
+                outcome = await lines.read(target, self._patience)
                 if type(outcome) is bytes or outcome is None:
                     return [outcome]
         return await self._fetch(lines, name, keys, [outcome] * len(keys), began_at)
@@ -288,7 +290,7 @@ class ClusterBackend(ABC):
                     raise self.gave_up(errors[0] if errors else None, writes=False)
             reads, hint = self._reads(name, keys, left), None
             requests = [(lane[0], read) for lane, (read, _) in reads.items()]
-            replies = await lines.exchange(requests, began_at + self.timeout - self.monotonic())
+            replies = await lines.exchange(requests, began_at + self._patience - self.monotonic())
             for (lane, (_, indexes)), reply in zip(reads.items(), replies, strict=True):
                 found = outcomes_of(reply, len(indexes))
                 hint = lane[0] if int in map(type, found) and MOVED in found else hint
@@ -340,7 +342,7 @@ class ClusterBackend(ABC):
                 if address is not None and call.outcome is _WAITING:
                     attempt = call.number, 0.0, call.body
                     call.take(
-                        await lines.run(address, self._caller, over, attempt, self.timeout),
+                        await lines.run(address, self._caller, over, attempt, self._patience),
                         began_at,
                     )
                 if call.outcome is _WAITING:
@@ -404,7 +406,7 @@ class ClusterBackend(ABC):
             (address, Run(self._caller, over, [_attempt_of(call, now) for call in batch]))
             for address, batch in batches.items()
         ]
-        replies = await lines.exchange(requests, began_at + self.timeout - now)
+        replies = await lines.exchange(requests, began_at + self._patience - now)
         hint, has_progress = None, False
         for (address, batch), reply in zip(batches.items(), replies, strict=True):
             for call, outcome in zip(batch, outcomes_of(reply, len(batch)), strict=True):
