@@ -14,6 +14,7 @@ from cache.cluster.resp.client import Client
 from cache.cluster.resp.commands.transactions import KEYS_MAX
 from cache.cluster.resp.dispatch import execute, failure
 from cache.cluster.resp.replies import OK, CommandError, NullArray
+from cache.cluster.resp.server import RespServer
 from cache.errors import CacheError
 from cache.features.processors import Swap
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
@@ -38,6 +39,7 @@ class Session:
         if self._client is None:
             node = node_of(self._cluster, self._index)
             shared = node._services.ports.resp_state()
+            RespServer(shared)  # It registers the processors.
             self._client = Client(shared, 1, "test", lambda data: None)
         for line in lines.split(";"):
             try:

@@ -134,18 +134,17 @@ def test_a_node_has_the_name_of_its_folder(tmp_path: Path) -> None:
 # -- the store ---------------------------------------------------------------------------------------
 
 
-def test_without_a_folder_there_is_none() -> None:
-    """Nor is anything of it imported."""
+def test_without_a_folder_nothing_of_it_is_imported() -> None:
     program = (
         "import sys; from cache.cluster import ClusterConfig, Node; "
-        "print(Node(ClusterConfig.local())._storage, *({'sqlite3', 'cache.storage'} & {*sys.modules}))"
+        "Node(ClusterConfig.local()); print(*({'sqlite3', 'cache.storage'} & {*sys.modules}))"
     )
 
     shown = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
 
-    assert shown.stdout == "None\n"
+    assert shown.stdout == "\n"
 
 
 async def test_a_folder_keeps_what_was_committed(tmp_path: Path) -> None:
