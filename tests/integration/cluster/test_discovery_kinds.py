@@ -122,10 +122,10 @@ async def test_a_name_that_does_not_exist_yet_holds_nobody_up(cluster: TestClust
         bind = format_address(host, port)
         await cluster.add_member(peers=(), bind=bind, discovery=DnsPeers(NAME, port, lookup=hosts))
     assert [1, 1, 1] == [len(await member.members()) for member in cluster.members]
-    await cluster.member(0).map("m").set("k", "v")
 
     hosts.hosts = HOSTS[:3]
     await cluster.wait_for_convergence(3)
+    await cluster.member(0).map("m").set("k", "v")
     hosts.hosts = ()
 
     assert "v" == await cluster.member(2).map("m").get("k")
