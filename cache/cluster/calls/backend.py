@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -215,8 +214,7 @@ class ClusterBackend(ABC):
         """Look for newer routes, and wait a little without them. Return False once the time is up."""
         routes, waited = self.routes, self.monotonic() - began_at
         if waited >= self._patience:
-            with suppress(CacheError):
-                await self._find_routes(lines, None, began_at + self.timeout)
+            await self._find_routes(lines, None, began_at + self.timeout)
             return False
         self.retries += 1
         await self._find_routes(lines, hint, began_at + self._patience)
