@@ -222,7 +222,7 @@ class ClusterBackend(ABC):
             seconds = min(PAUSE_MIN + waited / 8, PAUSE_MAX) + self._pausing * PAUSE_SHARE
             self._pausing += 1
             try:
-                await self._wait_for_routes(min(seconds, self._patience - waited))
+                await self._wait_for_routes(min(seconds, self._patience - waited + PAUSE_MIN))
             finally:
                 self._pausing -= 1
         return self._has_time(began_at)
