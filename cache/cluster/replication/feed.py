@@ -42,6 +42,9 @@ COPY_ROWS: Final = 512
 COPY_ROWS_BUSY: Final = 12
 """Rows of a copy in one message, and that number while callers are being served."""
 
+COPY_PAUSE: Final = 0.002
+"""Seconds between two such small steps, which would otherwise keep both members' processors busy."""
+
 
 class BackupFeed:
     """The stream to one member.
@@ -83,6 +86,7 @@ class BackupFeed:
         self._is_sending = False
         self._pause = 0.0
         self._retry: asyncio.TimerHandle | None = None
+        self._rest: asyncio.TimerHandle | None = None
 
     def add(self, link: BackupLink) -> None:
         """Begin, or begin again, to bring a replica up to date."""
@@ -103,8 +107,9 @@ class BackupFeed:
 
     def close(self) -> None:
         """Stop retrying."""
-        if self._retry is not None:
-            self._retry.cancel()
+        for timer in (self._retry, self._rest):
+            if timer is not None:
+                timer.cancel()
 
     def flush(self) -> None:
         """Send what has gathered, unless a message is on its way."""
@@ -130,6 +135,10 @@ class BackupFeed:
         """Queue the next rows. Writes wait for a replica that is in sync, so its copy goes first."""
         is_urgent = any(link.is_required for link in self._copying)
         room = COPY_ROWS if is_urgent or not self._is_busy() else COPY_ROWS_BUSY
+        if room == COPY_ROWS_BUSY:
+            if self._rest is not None:
+                return
+            self._rest = asyncio.get_running_loop().call_later(COPY_PAUSE, self._on_rested)
         while room > 0 and self._copying:
             link = next((one for one in self._copying if one.is_required or not is_urgent), None)
             if link is None:
@@ -227,6 +236,10 @@ class BackupFeed:
         if self._retry is None and self.links:
             self._pause = min(2 * self._pause or RETRY_MIN, RETRY_MAX)
             self._retry = asyncio.get_running_loop().call_later(self._pause, self._on_retry)
+
+    def _on_rested(self) -> None:
+        self._rest = None
+        self.flush()
 
     def _on_retry(self) -> None:
         self._retry = None
