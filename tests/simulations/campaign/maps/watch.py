@@ -153,7 +153,10 @@ class Watch:
         """Return whether a store is destroyed, or may have been out of reach for the time of an absence."""
         is_long = self._is_troubled() and self.now - self._troubled_since > ABSENCE - 2
         is_back = any(one.store == seat.store for one in table.present.values())
-        return self._host_of(seat) is None or (is_long and (not is_back or self._has_begun_anew()))
+        host = self._host_of(seat)
+        if host is None or (host.node is None and self.now - host.ended_at > ABSENCE):
+            return True
+        return is_long and (not is_back or self._has_begun_anew())
 
     def _has_begun_anew(self) -> bool:
         return len(set(self.clusters.values())) > 1
