@@ -202,12 +202,14 @@ def _without_quorum(heads: list[Table], survey: Survey) -> Verdict | Refusal:
     missing: dict[Address, Seat] = {}
     is_minority, is_slow = False, any(member not in survey.reports for member in survey.alive)
     for table in heads:
-        voters = {seat.store: seat for one in _electorates(table, survey) for seat in one}
+        electorates = _electorates(table, survey)
+        voters = {seat.store: seat for one in electorates for seat in one}
         votes = sum(survey.vote_of(seat) is not None for seat in voters.values())
         silent = [s for s in voters.values() if not survey.vote_of(s) and not survey.is_gone(s)]
         is_minority |= 0 < votes < len(silent)
         is_slow |= votes > 0 and not _are_lost(silent, survey)
-        for seat in _who_may_know(tuple(voters.values()), table, votes > 0):
+        has_votes = all(any(map(survey.vote_of, one)) for one in electorates)
+        for seat in _who_may_know(tuple(voters.values()), table, has_votes):
             if (
                 not survey.heir_of(seat, table)
                 and survey.may_return(seat)
