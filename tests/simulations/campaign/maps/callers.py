@@ -66,6 +66,7 @@ class Callers:
         self._sources: dict[str, int] = {}
         """The data from which `loads` computes its values."""
         self._is_stopped = False
+        self._read_at = 0.0
         self._tasks: dict[asyncio.Task[None], None] = {}
         self.calls: list[Call] = []
         self.keys = {work: self._keys(work) for work in WORKS}
@@ -129,11 +130,15 @@ class Callers:
             outcome = Outcome.UNKNOWN
         later = [*list(self._watch.effective.values())[known:], *self._watch.serving()]
         for one in (call, *others):
-            one.outcome, one.result, one.ended_at = outcome, result, self._watch.now
+            one.outcome, one.result, one.ended_at = outcome, result, self._instant()
             one.tables = list({table.id: table for table in one.tables + later}.values())
             if one.name != "get":
                 self._read_stores(one.map, one.key)
         return call
+
+    def _instant(self) -> float:
+        """Return the time. Calls may take none, so it also advances with each read of a store."""
+        return max(self._watch.now, self._read_at)
 
     def _read_stores(self, work: str, key: str) -> None:
         for host in self._stage.hosts if work in ("entries", "sweeps", "loads") else ():
@@ -147,7 +152,7 @@ class Callers:
             call = self._begin(f"store{host.index}", work, key, "get")
             if self._watch.now - host.ended_at < Timing().lease:
                 call.tables.append(self._watch.last_of[host.index])
-            call.started_at = call.ended_at = self._watch.now + 1e-9
+            call.started_at = call.ended_at = self._read_at = self._instant() + 1e-9
             call.outcome, call.result = Outcome.OK, value and decode_value(value)
 
     async def read(self, who: str, access: Access, work: str, key: str) -> Call:
