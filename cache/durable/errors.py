@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
-from cache.errors import CacheError, CodecError, StorageMismatchError
+from cache.errors import CacheError, CodecError, UnavailableError
 
 
 class Fatal(Exception):  # noqa: N818  # Applications write `raise Fatal(…)`.
@@ -44,16 +42,16 @@ class UsageError(CacheError, RuntimeError):
     """A call is not allowed where it was made, for example a step outside a run. It is never retried."""
 
 
+class CrashLoopError(Fatal):
+    """The workers that executed a run died too often. The run may be the cause."""
+
+
 class FencedError(CacheError):
-    """Later owners have taken the shards in `shards`. Nothing was written."""
-
-    def __init__(self, shards: Collection[int]) -> None:
-        super().__init__(f"shards {sorted(shards)} have new owners")
-        self.shards = shards
+    """Another worker has taken this work. Nothing was written."""
 
 
-class UnreadableRecordError(StorageMismatchError):
-    """A stored record cannot be decoded. Its shard is not served, but the other shards are."""
+class TurnLostError(UnavailableError):
+    """The turn of an entity has lost its lock. Nothing was written."""
 
 
 def is_final(error: Exception) -> bool:

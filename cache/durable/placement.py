@@ -1,15 +1,11 @@
-"""The properties that each member publishes, and the selection of workers by them. Pure."""
+"""`Workers`: selects the workers of a task by their properties."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
-from typing import Annotated, Final
+from typing import Final
 
-import msgspec
-
-from cache.cluster.ids import Address
 from cache.errors import require
 
 LABEL_COUNT_MAX: Final = 64
@@ -29,11 +25,11 @@ class Workers:
         ConfigError: a condition is malformed.
     """
 
-    names: Collection[str] = ()
+    names: Sequence[str] = ()
     """The worker's `AppConfig.worker_name` is one of these. An empty list selects every worker."""
-    excluded: Collection[str] = ()
+    excluded: Sequence[str] = ()
     """Its name is none of these."""
-    tags: Collection[str] = ()
+    tags: Sequence[str] = ()
     """Its `AppConfig.tags` include all of these."""
     resources: Mapping[str, int] = field(default_factory=dict)
     """The amounts of its `AppConfig.resources` that a run occupies while it executes."""
@@ -42,40 +38,6 @@ class Workers:
         for name in ("names", "excluded", "tags"):
             object.__setattr__(self, name, check_labels(name, getattr(self, name)))
         object.__setattr__(self, "resources", check_resources(self.resources))
-
-
-class Profile(msgspec.Struct, frozen=True, array_like=True):
-    """The properties of one worker. They never change while it runs."""
-
-    name: str = ""
-    tags: tuple[str, ...] = ()
-    resources: dict[str, int] = {}
-
-    def fits(self, on: Workers) -> bool:
-        """Return whether `on` selects this worker, however busy it is."""
-        return (
-            (not on.names or self.name in on.names)
-            and self.name not in on.excluded
-            and all(tag in self.tags for tag in on.tags)
-            and all(amount <= self.resources.get(name, 0) for name, amount in on.resources.items())
-        )
-
-
-class Rank(IntEnum):
-    """The fitness of a member to own shards. The members of the highest rank share all of them."""
-
-    LEAVING = 0
-    CALLER = 1
-    WORKER = 2
-
-
-class Offer(msgspec.Struct, frozen=True, array_like=True):
-    """The state that a living member publishes."""
-
-    address: Address
-    rank: Rank
-    weight: Annotated[int, msgspec.Meta(ge=1, le=WEIGHT_MAX)] = 1
-    profile: Profile = msgspec.field(default_factory=Profile)
 
 
 def check_labels(what: str, labels: object) -> tuple[str, ...]:

@@ -1,0 +1,47 @@
+"""`Sweep`: removes finished runs when their time has passed, or when they take too much of the disk."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from cache.durable.data import transitions
+from cache.durable.data.operation import Operation
+from cache.durable.data.rows import Kept
+from cache.durable.data.tables import Tables
+
+REMOVALS_MAX: Final = 500
+"""Runs that one transaction removes, which keeps it short."""
+
+LEAST: Final = {Kept.FINISHED: 90.0, Kept.KEYED: 86_400.0}
+"""Seconds for which a run stays even above the size, because a submit may be repeated. Failed ones all stay."""
+
+
+class Sweep(Operation[float], frozen=True):
+    """Remove some runs; return the seconds after which there are more to remove."""
+
+    writes: ClassVar[bool] = False
+    needs_flush: ClassVar[bool] = False
+
+    keep: dict[Kept, float]
+    bytes_max: int
+
+    def apply(self, tables: Tables) -> float:
+        """See `Operation.apply`."""
+        stored = tables.read("SELECT value FROM jobs_numbers WHERE name = 'history_bytes'")[0][0]
+        pause, left = min(self.keep.values()), REMOVALS_MAX
+        for kept, keep in sorted(self.keep.items()):
+            least = min(keep, LEAST.get(kept, keep))
+            limit = left if stored > self.bytes_max else 1
+            while runs := tables.runs("kept > 0 AND kept = ? ORDER BY ended LIMIT ?", (int(kept), limit)):
+                for run in runs:
+                    assert run.ended is not None
+                    is_over = stored + tables.history_bytes > self.bytes_max
+                    if (wait := run.ended + (least if is_over else keep) - tables.now) > 0:
+                        pause, limit = min(pause, wait), 0
+                        break
+                    transitions.remove(tables, run)
+                    left -= 1
+                if not left:
+                    return 0.0
+                limit = limit and left
+        return pause

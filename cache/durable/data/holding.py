@@ -1,0 +1,363 @@
+"""The operations of the worker that holds a run. Each raises `FencedError` unless its token is the latest."""
+
+from __future__ import annotations
+
+from typing import ClassVar, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from cache.codec import encode_value
+from cache.durable.data import transitions
+from cache.durable.data.operation import Operation
+from cache.durable.data.requests import Once, Submit
+from cache.durable.data.rows import (
+    Activity,
+    Ending,
+    Mail,
+    Progress,
+    Row,
+    RunState,
+    StepRecord,
+    Why,
+    lane_of,
+)
+from cache.durable.data.tables import Tables, encode, unknown_run
+from cache.durable.data.turns import EndTurn
+from cache.durable.errors import (
+    FencedError,
+    KeyConflictError,
+    RunCancelledError,
+    TooLargeError,
+    UnknownRunError,
+)
+from cache.durable.values import Failure
+
+R = TypeVar("R")
+
+
+class Held(Operation[R], frozen=True):
+    """An operation on a claimed run."""
+
+    seq: int
+    token: int
+
+    def run(self, tables: Tables) -> Row:
+        """Return the run, or raise `FencedError`."""
+        run = tables.by_seq(self.seq)
+        if run is None or run.worker is None or run.token != self.token:
+            raise FencedError("another worker has taken the run")
+        return run
+
+
+class History(msgspec.Struct, frozen=True, array_like=True):
+    """The records that a replay needs."""
+
+    steps: dict[str, StepRecord]
+    mail: list[Mail]
+
+
+class Load(Operation[History], frozen=True):
+    """Read the steps and the mail of a run."""
+
+    writes: ClassVar[bool] = False
+
+    seq: int
+
+    def apply(self, tables: Tables) -> History:
+        """See `Operation.apply`."""
+        return History(tables.steps(self.seq), tables.mail(self.seq))
+
+
+class Save(Held[None], frozen=True):
+    """Store steps that have no new outcome, and remove those that are None."""
+
+    steps: dict[str, StepRecord | None]
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        for place, record in self.steps.items():
+            tables.put_step(self.seq, place, record)
+        if not run.details.has_steps:
+            run.details.has_steps = True
+            tables.put(run)
+
+
+class Stepping(Held[R], frozen=True):
+    """An operation for a step. It raises `RunCancelledError` if the body has yet to learn of that."""
+
+    is_cleanup: bool
+
+    def run(self, tables: Tables) -> Row:
+        """Return the run, or raise."""
+        run = Held.run(self, tables)
+        if run.details.is_cancelled and not self.is_cleanup:
+            raise RunCancelledError(f"run {run.id} was cancelled")
+        return run
+
+
+class Record(Stepping[None], frozen=True):
+    """Store a step, and remove the mail that it has received."""
+
+    place: str
+    record: StepRecord
+    received: list[int]
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        _record(tables, self.run(tables), self.place, self.record)
+        for number in self.received:
+            tables.write("DELETE FROM jobs_mail WHERE run = ? AND number = ?", (self.seq, number))
+
+
+class Perform(Stepping[StepRecord], frozen=True):
+    """Make a change and record its outcome as a step, both or neither; return the record."""
+
+    place: str
+    record: StepRecord
+    change: Submit | Once | EndTurn
+
+    def apply(self, tables: Tables) -> StepRecord:
+        """See `Operation.apply`."""
+        self.run(tables)
+        if (known := tables.step(self.seq, self.place)) is not None and known.has_ended:
+            return known
+        try:
+            result = self.change.apply(tables)
+        except (KeyConflictError, TooLargeError, UnknownRunError) as error:
+            record = replace(self.record, failure=Failure.of(error))
+        else:
+            encoded = result if isinstance(result, bytes) else encode_value(result)
+            record = replace(self.record, result=encoded)
+        run = tables.by_seq(self.seq)  # The change may have been one of this run.
+        assert run is not None
+        _record(tables, run, self.place, record)
+        return record
+
+
+def _record(tables: Tables, run: Row, place: str, record: StepRecord) -> None:
+    tables.put_step(run.seq, place, record)
+    if not run.details.has_steps or (run.details.crashes and record.has_ended):
+        run.details.has_steps = True
+        if record.has_ended:
+            _forgive(run)
+        tables.put(run)
+
+
+def _forgive(run: Row) -> None:
+    if run.details.crashes:
+        run.details.crashes = 0
+        transitions.change_lane(run, is_suspect=False)
+
+
+class Await(Stepping[None], frozen=True):
+    """Have the endings of other runs sent as mail, by name. A `Submit` makes a run that ends with its step."""
+
+    targets: dict[str, Submit | str]
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        for name, target in self.targets.items():
+            if not tables.read(
+                "SELECT 1 FROM jobs_awaits WHERE run = ? AND name = ?"
+                " UNION ALL SELECT 1 FROM jobs_mail WHERE run = ? AND name = ?",
+                (self.seq, name, self.seq, name),
+            ):
+                self._add(tables, run, name, target)
+        run.details.has_steps = True
+        tables.put(run)
+
+    def _add(self, tables: Tables, run: Row, name: str, target: Submit | str) -> None:
+        if isinstance(target, Submit):
+            seq = target.insert(tables)
+        elif (other := tables.by_id(target)) is None:
+            ending = Ending(target, "", None, Failure.of(unknown_run(target)))
+            return transitions.post(tables, run, name, encode(ending))
+        elif other.state.has_ended:
+            return transitions.post(tables, run, name, encode(transitions.ending_of(tables, other)))
+        else:
+            seq, other.details.is_awaited = other.seq, True
+            tables.put(other)
+        owns = int(isinstance(target, Submit))
+        return tables.write("INSERT INTO jobs_awaits VALUES (?, ?, ?, ?)", (run.seq, name, seq, owns))
+
+
+class Abandon(Held[None], frozen=True):
+    """Cancel the runs that do the steps below `prefix`."""
+
+    prefix: str
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        transitions.abandon(tables, self.run(tables), self.prefix)
+
+
+class Note(Held[None], frozen=True):
+    """Store the progress of a run, and the name of its current step."""
+
+    needs_flush: ClassVar[bool] = False
+
+    progress: Progress | None
+    step: str
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        run.details.progress, run.details.step = self.progress, self.step
+        tables.put(run)
+
+
+class Park(Held[None], frozen=True):
+    """Record that a run waits in its worker's memory, and free its place in its queue."""
+
+    needs_flush: ClassVar[bool] = False
+
+    why: Why
+    until: float | None
+    signals: tuple[str, ...]
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        details, run.activity = run.details, Activity.NONE
+        details.why, details.until, details.signals = self.why, self.until, self.signals
+        if not details.is_cancelled:
+            run.state = RunState.WAITING
+        tables.put(run)
+
+
+class Resume(Held[bool], frozen=True):
+    """Undo `Park`; return False if the run has to wait for a place in its queue."""
+
+    writes: ClassVar[bool] = False
+    needs_flush: ClassVar[bool] = False
+
+    concurrency: int | None
+
+    def apply(self, tables: Tables) -> bool:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        if run.activity == Activity.EXECUTES:
+            return True
+        is_full = self.concurrency is not None and tables.read(
+            "SELECT 1 FROM jobs_runs WHERE worker IS NOT NULL AND activity = 1 AND queue = ?"
+            " LIMIT 1 OFFSET ?",
+            (run.queue, self.concurrency - 1),
+        )
+        activity = Activity.RESUMES if is_full else Activity.EXECUTES
+        if run.activity != activity:
+            run.activity, run.details.why, run.details.until = activity, Why.QUEUE, None
+            if not (is_full or run.details.is_cancelled):
+                run.state = RunState.RUNNING
+            tables.put(run)
+        return not is_full
+
+
+class Evict(Held[None], frozen=True):
+    """Take a parked run out of its worker's memory. It is replayed at `due`, or when mail wakes it."""
+
+    needs_flush: ClassVar[bool] = False
+
+    due: float | None
+    seen: int
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        has_news = run.mail > self.seen
+        run.worker, run.activity, run.due = None, Activity.NONE, tables.now if has_news else self.due
+        tables.put(run)
+
+
+class Succeed(Held[None], frozen=True):
+    """End a run whose body has returned, or has cleaned up."""
+
+    result: bytes
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        if run.details.is_cancelled:
+            transitions.end(tables, run, RunState.CANCELLED)
+        else:
+            transitions.end(tables, run, RunState.DONE, self.result)
+
+
+class Fail(Held[None], frozen=True):
+    """End an attempt that has raised. The next one follows after `pause`, unless that is None."""
+
+    failure: Failure
+    code: int
+    pause: float | None
+    is_cleanup: bool
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        if run.details.is_cancelled and not self.is_cleanup:
+            return give_back(tables, run)
+        _forgive(run)
+        run.details.failures += 1
+        run.details.failure, run.details.code = self.failure, self.code
+        if self.pause is None:
+            return transitions.end(tables, run, RunState.FAILED)
+        transitions.abandon(tables, run)
+        transitions.reopen(tables, run)
+        transitions.release(run, tables.now + self.pause, Why.RETRY)
+        return tables.put(run)
+
+
+class Restart(Held[None], frozen=True):
+    """Begin a run again with new arguments and no steps. It keeps its signals."""
+
+    arguments: bytes
+    version: int
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        if run.details.is_cancelled:
+            return transitions.end(tables, run, RunState.CANCELLED)
+        transitions.abandon(tables, run)
+        tables.write("DELETE FROM jobs_steps WHERE run = ?", (self.seq,))
+        tables.write(
+            "DELETE FROM jobs_mail WHERE run = ? AND name >= ? AND name < ?",
+            (self.seq, *transitions.mail_range("")),
+        )
+        _forgive(run)
+        run.details.has_steps, run.details.failures = False, 0
+        run.details.generation += 1
+        transitions.change_lane(run, version=self.version)
+        transitions.release(run, tables.now)
+        return tables.put(run, self.arguments)
+
+
+class Refuse(Held[None], frozen=True):
+    """Leave a run that does not match this worker's code to the other workers, and to later ones."""
+
+    difference: str
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        run = self.run(tables)
+        if run.details.is_cancelled and not run.details.has_steps:
+            return give_back(tables, run)
+        unfit = {run.worker, *lane_of(run.lane).unfit}
+        transitions.change_lane(run, unfit=tuple(one for one in tables.workers() if one in unfit))
+        _forgive(run)
+        transitions.release(run, run.submitted)
+        run.details.difference = self.difference
+        if not run.details.is_cancelled:
+            run.state = RunState.CHANGED
+        return tables.put(run)
+
+
+def give_back(tables: Tables, run: Row) -> None:
+    """Return a run to the front of its lane, so that another worker replays it at once."""
+    if run.details.is_cancelled and not run.details.has_steps:
+        transitions.end(tables, run, RunState.CANCELLED)
+    else:
+        transitions.release(run, run.submitted)
+        tables.put(run)

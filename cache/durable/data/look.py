@@ -1,0 +1,131 @@
+"""`Look`: the one operation by which a worker gets its work. It changes nothing if there is none."""
+
+from __future__ import annotations
+
+import math
+from typing import ClassVar, Final
+
+import msgspec
+
+from cache.durable.data.claims import Choice, Room
+from cache.durable.data.operation import Operation
+from cache.durable.data.rows import Activity, Mail, Offer, Row, RunState, ScheduleRecord, Why
+from cache.durable.data.tables import COLUMNS, Tables, row_of
+from cache.durable.errors import FencedError
+
+TICKS_MAX: Final = 100
+
+
+class News(msgspec.Struct, frozen=True, array_like=True):
+    """The changes of a run that its worker has not made itself."""
+
+    seq: int
+    token: int
+    number: int
+    is_cancelled: bool
+    mail: list[Mail]
+
+
+class Found(msgspec.Struct, array_like=True):
+    """The result of a `Look`."""
+
+    workers: list[str]
+    news: list[News]
+    runs: list[tuple[Row, bytes]] = []
+    """The claimed runs, with their arguments."""
+    singletons: dict[str, int] = {}
+    """The claimed singletons, with their tokens."""
+    schedules: list[ScheduleRecord] = []
+    """The schedules with a tick to submit."""
+    now: float = 0.0
+    pause: float = math.inf
+    """Seconds after which time alone gives the next look more."""
+    has_left_some: bool = False
+
+
+class Look(Operation[Found], frozen=True):
+    """Claim the work that a worker has room for, and read the news of its runs. See also `Reconcile`."""
+
+    writes: ClassVar[bool] = False
+    needs_flush: ClassVar[bool] = False
+
+    worker: str
+    room: Room | None
+    """None if the worker is leaving."""
+    silent: frozenset[str]
+    """The workers that keep what they have, but get nothing more."""
+    is_greedy: bool
+
+    def apply(self, tables: Tables) -> Found:
+        """See `Operation.apply`."""
+        if self.worker not in (workers := tables.workers()):
+            raise FencedError("the other workers have taken this one for dead")
+        found = Found(list(workers), self._news(tables), now=tables.now)
+        if self.room is None:
+            return found
+        takers = {
+            name: offer
+            for name, offer in workers.items()
+            if name == self.worker or not (offer.is_leaving or name in self.silent)
+        }
+        choice = Choice(tables, self.worker, takers, self.room, is_greedy=self.is_greedy)
+        found.runs = self._claim(tables, choice.make())
+        found.singletons = self._singletons(tables, workers[self.worker])
+        tick = self._schedules(tables, workers[self.worker], found)
+        found.pause, found.has_left_some = min(choice.due, tick) - tables.now, choice.has_left_some
+        return found
+
+    def _news(self, tables: Tables) -> list[News]:
+        news = []
+        for run in tables.runs("mail > seen AND worker = ?", (self.worker,)):
+            mail = tables.mail(run.seq, run.seen)
+            news.append(News(run.seq, run.token, run.mail, run.details.is_cancelled, mail))
+            run.seen = run.mail
+            tables.put(run)
+        return news
+
+    def _claim(self, tables: Tables, chosen: list[int]) -> list[tuple[Row, bytes]]:
+        if not chosen:
+            return []
+        marks = ", ".join("?" * len(chosen))
+        rows = tables.read(f"SELECT {COLUMNS}, payload FROM jobs_runs WHERE seq IN ({marks})", chosen)
+        found = {values[0]: (row_of(values), values[-1]) for values in rows}
+        for run, _ in found.values():
+            run.worker, run.token = self.worker, tables.next_token(run.token)
+            run.due, run.activity, details = None, Activity.EXECUTES, run.details
+            details.member, details.why, details.until, details.signals = self.worker, Why.QUEUE, None, ()
+            details.difference = ""
+            if not details.is_cancelled:
+                run.state = RunState.RUNNING
+            tables.put(run)
+        return [found[seq] for seq in chosen]
+
+    def _singletons(self, tables: Tables, offer: Offer) -> dict[str, int]:
+        if not offer.singletons:
+            return {}
+        free = tables.read("SELECT name, token FROM jobs_singletons WHERE worker IS NULL")
+        tokens = {name: tables.next_token(token) for name, token in free if name in offer.singletons}
+        for name, token in tokens.items():
+            tables.write(
+                "UPDATE jobs_singletons SET worker = ?, token = ? WHERE name = ?",
+                (self.worker, token, name),
+            )
+        return tokens
+
+    def _schedules(self, tables: Tables, offer: Offer, found: Found) -> float:
+        """Add the due schedules whose previous run has ended; return the instant of the next tick."""
+        first = "SELECT min(due) FROM jobs_schedules WHERE due IS NOT NULL AND due > ?"
+        if (due := tables.read(first, (0.0,))[0][0]) is not None and due <= tables.now:
+            free = tables.schedules(
+                "due IS NOT NULL AND due <= ? AND NOT EXISTS"
+                " (SELECT 1 FROM jobs_runs WHERE id = run AND ended IS NULL) ORDER BY due",
+                (tables.now,),
+            )
+            found.schedules = [
+                one
+                for one in free
+                if (terms := offer.tasks.get(one.task)) is not None
+                and (terms.is_scheduled or one.arguments is not None)
+            ][:TICKS_MAX]
+            due = tables.read(first, (tables.now,))[0][0]
+        return math.inf if due is None else float(due)

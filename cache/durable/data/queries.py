@@ -1,0 +1,218 @@
+"""The operations that only read: lists, searches and counts."""
+
+from __future__ import annotations
+
+from typing import ClassVar, TypeVar
+
+import msgspec
+
+from cache.durable.data.operation import Operation
+from cache.durable.data.rows import Ending, Offer, Row, RunState, ScheduleRecord, StepRecord
+from cache.durable.data.tables import LAST, Tables
+from cache.durable.data.transitions import ending_of
+
+R = TypeVar("R")
+
+
+class Query(Operation[R], frozen=True):
+    """An operation that changes nothing."""
+
+    writes: ClassVar[bool] = False
+
+
+class LongQuery(Query[R], frozen=True):
+    """A query that may read very many rows."""
+
+    is_long: ClassVar[bool] = True
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True):
+    """Runs, and all that their status depends on."""
+
+    runs: list[Row]
+    workers: dict[str, Offer]
+    now: float
+
+
+class ReadRuns(Query[Page], frozen=True):
+    """Read the runs with these ids, as far as they exist."""
+
+    ids: list[str]
+
+    def apply(self, tables: Tables) -> Page:
+        """See `Operation.apply`."""
+        marks = ", ".join("?" * len(self.ids))
+        runs = tables.runs(f"id IN ({marks})", self.ids) if self.ids else []
+        return Page(runs, tables.workers(), tables.now)
+
+
+class ReadEndings(Query[dict[str, Ending | None]], frozen=True):
+    """Return the endings of those runs that have ended, and None for those that are unknown."""
+
+    ids: list[str]
+
+    def apply(self, tables: Tables) -> dict[str, Ending | None]:
+        """See `Operation.apply`."""
+        marks = ", ".join("?" * len(self.ids))
+        ended = dict(tables.read(f"SELECT id, ended FROM jobs_runs WHERE id IN ({marks})", self.ids))
+        found: dict[str, Ending | None] = {one: None for one in self.ids if one not in ended}
+        if ids := [one for one, instant in ended.items() if instant is not None]:
+            runs = tables.runs(f"id IN ({', '.join('?' * len(ids))}) AND ended IS NOT NULL", ids)
+            found.update({run.id: ending_of(tables, run) for run in runs})
+        return found
+
+
+class FindRuns(LongQuery[Page], frozen=True):
+    """Read the latest runs that meet all conditions, the newest first."""
+
+    limit: int
+    task: str | None = None
+    state: RunState | None = None
+    key: str | None = None
+    """The beginning of the id, with or without the queue."""
+    since: float | None = None
+    until: float | None = None
+    before: int | None = None
+    """The `seq` of the last run of the previous page."""
+
+    def apply(self, tables: Tables) -> Page:
+        """See `Operation.apply`."""
+        given = {"submitted >= ?": self.since, "submitted < ?": self.until, "seq < ?": self.before}
+        parts: list[dict[str, object]] = [{}]
+        if self.key:
+            # `+ 0` keeps a planner from scanning all runs in their order.
+            queues = {"", *(f"{one}::" for one in _queues(tables))}
+            starts = [f"{queue}{self.key}" for queue in sorted(queues)]
+            own = {"task || '' = ?": self.task, "state || '' = ?": self.state and self.state.value}
+            parts = [{"id >= ?": one, "id < ?": one + LAST, **own} for one in starts]
+        elif self.task is not None or self.state is not None:
+            states = [self.state] if self.state else list(RunState)
+            parts = [
+                {"state = ?": state.value, "task = ?": task}
+                for state in states
+                for task in ([self.task] if self.task else tasks_in(tables, state))
+            ]
+        numbers = {seq for part in parts for seq in self._numbers(tables, part | given)}
+        newest = sorted(numbers, reverse=True)[: self.limit]
+        marks = ", ".join("?" * len(newest))
+        runs = tables.runs(f"seq IN ({marks}) ORDER BY seq DESC", newest) if newest else []
+        return Page(runs, tables.workers(), tables.now)
+
+    def _numbers(self, tables: Tables, conditions: dict[str, object]) -> list[int]:
+        given = {text: value for text, value in conditions.items() if value is not None}
+        where, order = " AND ".join(given) or "1 = 1", "seq + 0" if self.key else "seq"
+        statement = f"SELECT seq FROM jobs_runs WHERE {where} ORDER BY {order} DESC LIMIT ?"
+        return [seq for (seq,) in tables.read(statement, (*given.values(), self.limit))]
+
+
+def tasks_in(tables: Tables, state: RunState) -> list[str]:
+    """Return the tasks that have runs in a state. That takes one seek for each."""
+    tasks, statement = [""], "SELECT min(task) FROM jobs_runs WHERE state = ? AND task > ?"
+    while (task := tables.read(statement, (state.value, tasks[-1]))[0][0]) is not None:
+        tasks.append(task)
+    return tasks[1:]
+
+
+def _queues(tables: Tables) -> set[str]:
+    """Return the queue of the latest run of each task in each state."""
+    statement = "SELECT queue FROM jobs_runs WHERE state = ? AND task = ? ORDER BY seq DESC LIMIT 1"
+    return {
+        queue
+        for state in RunState
+        for task in tasks_in(tables, state)
+        for (queue,) in tables.read(statement, (state.value, task))
+        if queue is not None
+    }
+
+
+class CountRuns(LongQuery[dict[str, dict[str, int]]], frozen=True):
+    """Return the number of runs by task and state."""
+
+    def apply(self, tables: Tables) -> dict[str, dict[str, int]]:
+        """See `Operation.apply`."""
+        counts: dict[str, dict[str, int]] = {}
+        for state in RunState:
+            for task in tasks_in(tables, state):
+                counts.setdefault(task, {})[state.value] = tables.read(
+                    "SELECT count(*) FROM jobs_runs WHERE state = ? AND task = ?", (state.value, task)
+                )[0][0]
+        return dict(sorted(counts.items()))
+
+
+class ReadSteps(LongQuery[list[dict[str, StepRecord]]], frozen=True):
+    """Read the steps of each run."""
+
+    numbers: list[int]
+
+    def apply(self, tables: Tables) -> list[dict[str, StepRecord]]:
+        """See `Operation.apply`."""
+        return [tables.steps(seq) for seq in self.numbers]
+
+
+class ReadPayload(Query[bytes | None], frozen=True):
+    """Read the arguments of a run, or its result if it is done. None if it does not exist."""
+
+    id: str
+
+    def apply(self, tables: Tables) -> bytes | None:
+        """See `Operation.apply`."""
+        found = tables.read("SELECT payload FROM jobs_runs WHERE id = ?", (self.id,))
+        return found[0][0] if found else None
+
+
+class FindEntities(Query[list[str]], frozen=True):
+    """Read the names that begin with `prefix` and follow `after`, in order."""
+
+    prefix: str
+    after: str
+    limit: int
+
+    def apply(self, tables: Tables) -> list[str]:
+        """See `Operation.apply`."""
+        found = tables.read(
+            "SELECT name FROM jobs_entities WHERE name > ? AND name < ? ORDER BY name LIMIT ?",
+            (max(self.after, self.prefix), self.prefix + LAST, self.limit),
+        )
+        return [name for (name,) in found]
+
+
+class Duties(msgspec.Struct, frozen=True, array_like=True):
+    """All schedules and singletons, by name."""
+
+    schedules: list[ScheduleRecord]
+    singletons: list[tuple[str, str, float, str | None]]
+    """The name, the worker, the start and the previous error of each one's latest call."""
+
+
+class ReadDuties(LongQuery[Duties], frozen=True):
+    """Read all schedules and singletons."""
+
+    def apply(self, tables: Tables) -> Duties:
+        """See `Operation.apply`."""
+        return Duties(
+            tables.schedules("1 = 1 ORDER BY name"),
+            tables.read(
+                "SELECT name, member, since, error FROM jobs_singletons WHERE member != '' ORDER BY name"
+            ),
+        )
+
+
+class Names(msgspec.Struct, frozen=True, array_like=True):
+    """The names by which stored work refers to code."""
+
+    lanes: list[str]
+    kinds: list[str]
+    """Those of the stored entities."""
+    workers: dict[str, Offer]
+
+
+class ReadNames(Query[Names], frozen=True):
+    """Read the names by which stored work refers to code. That takes a few seeks for each."""
+
+    def apply(self, tables: Tables) -> Names:
+        """See `Operation.apply`."""
+        kinds, after = list[str](), ""
+        while found := FindEntities("", after, 1).apply(tables):
+            kinds.append(found[0].partition("/")[0])
+            after = f"{kinds[-1]}/{LAST}"
+        return Names([lane for lane, _ in tables.lanes()], kinds, tables.workers())

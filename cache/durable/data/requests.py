@@ -1,0 +1,201 @@
+"""The operations by which any process submits and steers runs."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from cache.durable.data import transitions
+from cache.durable.data.operation import Operation
+from cache.durable.data.rows import Details, Kept, Row, RunState, Why
+from cache.durable.data.tables import Tables, encode
+from cache.durable.errors import KeyConflictError, TooLargeError
+from cache.durable.values import digest_of
+from cache.errors import OverloadedError
+
+SIZE_INTERVAL: Final = 100
+"""Number of small signals after which their total size is checked, because that reads them all."""
+
+
+class Submit(Operation[None], frozen=True):
+    """Add a run, unless its id has one. It needs no lock, so it can join a transaction of the application."""
+
+    adds_work: ClassVar[bool] = True
+
+    id: str
+    task: str
+    queue: str | None
+    lane: str
+    arguments: bytes
+    is_keyed: bool = False
+    delay: float = 0.0
+    at: float = 0.0
+    """The earliest wall time of its start."""
+    call_id: str = ""
+    waiting_max: int | None = None
+
+    def apply(self, tables: Tables) -> None:
+        """See `Operation.apply`."""
+        if self.waiting_max is not None:
+            self.check(tables)
+        if self.insert(tables) is None:
+            self.check(tables)
+
+    def check(self, tables: Tables) -> None:
+        """Raise `KeyConflictError` or `OverloadedError` unless this can be applied."""
+        if (run := tables.by_id(self.id)) is not None:
+            if run.details.digest != digest_of(self.task, self.arguments):
+                raise KeyConflictError(
+                    f"key {self.id!r} belongs to another call of {run.task}; pass the same arguments, or"
+                    " use another key"
+                )
+        elif self.waiting_max is not None and tables.read(
+            "SELECT 1 FROM jobs_runs WHERE state IN ('waiting', 'running') AND task = ? LIMIT 1 OFFSET ?",
+            (self.task, self.waiting_max - 1),
+        ):
+            raise OverloadedError(
+                f"{self.task} has waiting_max={self.waiting_max:,} unfinished runs; submit later, or raise"
+                " the limit"
+            )
+
+    def insert(self, tables: Tables) -> int | None:
+        """Add the run and return its `seq`, or return None if its id is taken."""
+        now, due = tables.now, max(tables.now + self.delay, self.at)
+        details = Details(digest_of(self.task, self.arguments), self.is_keyed, self.call_id)
+        details.is_awaited = bool(self.call_id)
+        if due > now:
+            details.why, details.until = Why.DELAY, due
+        found = tables.insert(
+            "INSERT INTO jobs_runs (id, task, queue, submitted, lane, due, state, details, payload)"
+            " VALUES (?, ?, ?, ?, ?, ?, 'waiting', ?, ?) ON CONFLICT (id) DO NOTHING RETURNING seq",
+            (self.id, self.task, self.queue, now, self.lane, due, encode(details), self.arguments),
+        )
+        return found[0][0] if found else None
+
+
+class Send(Operation[bool], frozen=True):
+    """Store a signal; return False if the run can no longer receive it. Only `Once` may repeat this."""
+
+    id: str
+    name: str
+    value: bytes
+    bytes_max: int
+
+    def apply(self, tables: Tables) -> bool:
+        """See `Operation.apply`."""
+        run = tables.known(self.id)
+        if run.state is RunState.DONE or run.details.is_cancelled:
+            return False
+        if run.mail % SIZE_INTERVAL == 0 or len(self.value) * SIZE_INTERVAL > self.bytes_max // 8:
+            self._check_size(tables, run)
+        transitions.post(tables, run, self.name, self.value)
+        tables.put(run)
+        return True
+
+    def _check_size(self, tables: Tables, run: Row) -> None:
+        statement = "SELECT sum(length(value) + 50) FROM jobs_mail WHERE run = ?"
+        if int(tables.read(statement, (run.seq,))[0][0] or 0) + len(self.value) > self.bytes_max:
+            raise TooLargeError(
+                f"the unread signals of run {run.id} would exceed run_bytes_max={self.bytes_max:,}; send"
+                " this one later"
+            )
+
+
+class Cancel(Operation[bool], frozen=True):
+    """Cancel a run; return False if it had ended before."""
+
+    id: str
+
+    def apply(self, tables: Tables) -> bool:
+        """See `Operation.apply`."""
+        if (run := tables.known(self.id)).state.has_ended:
+            return False
+        transitions.cancel(tables, run)
+        return True
+
+
+class Retry(Operation[bool], frozen=True):
+    """Continue a failed or changed run; return False if it is neither, or is the run of a failed step."""
+
+    id: str
+
+    def apply(self, tables: Tables) -> bool:
+        """See `Operation.apply`."""
+        run = tables.known(self.id)
+        details = run.details
+        # The retry of a workflow makes a new run for its failed step. Nobody awaits the old one.
+        if run.state is RunState.FAILED and (details.is_cancelled or not details.call_id):
+            transitions.reopen(tables, run)
+            tables.history_bytes -= details.size
+            run.kept, details.size, details.failures, details.crashes = Kept.ALWAYS, 0, 0, 0
+            if details.is_cancelled:
+                run.state, details.failure = RunState.CANCELLED, None
+            else:
+                run.ended = None
+        elif not details.difference or run.worker is not None:
+            return False
+        details.difference = ""
+        transitions.change_lane(run, unfit=(), is_suspect=False)
+        transitions.release(run, tables.now)
+        tables.put(run)
+        return True
+
+
+class Purge(Operation[bool], frozen=True):
+    """Remove a run now; return False if it is unfinished, or has yet to clean up."""
+
+    id: str
+
+    def apply(self, tables: Tables) -> bool:
+        """See `Operation.apply`."""
+        if (run := tables.known(self.id)).kept == Kept.ALWAYS:
+            return False
+        transitions.remove(tables, run)
+        return True
+
+
+class Once(Operation[bool], frozen=True):
+    """Apply a change once for each receipt, and return its first result to each repetition."""
+
+    receipt: str
+    keep: float
+    change: Send | Cancel | Retry | Purge
+
+    def apply(self, tables: Tables) -> bool:
+        """See `Operation.apply`."""
+        if (known := find_receipt(tables, self.receipt, "")) is not None:
+            return bool(known)
+        has_changed = self.change.apply(tables)
+        add_receipt(tables, self.receipt, "", b"1" * has_changed, self.keep)
+        return has_changed
+
+
+def find_receipt(tables: Tables, receipt: str, digest: str) -> bytes | None:
+    """Return the result of an earlier call, or raise `KeyConflictError` if that had another digest."""
+    found = tables.read(
+        "SELECT digest, value FROM jobs_receipts WHERE id = ? AND expires > ?", (receipt, tables.now)
+    )
+    if found and found[0][0] != digest:
+        target, _, key = receipt.partition("\n")
+        raise KeyConflictError(
+            f"key {key!r} belongs to another call of {target}; pass the same arguments, or use another key"
+        )
+    return found[0][1] if found else None
+
+
+def add_receipt(tables: Tables, receipt: str, digest: str, value: bytes, keep: float) -> None:
+    """Store the result of a call for `keep` seconds, in place of up to two that have expired."""
+    if keep:
+        tables.write(
+            "DELETE FROM jobs_receipts WHERE id = ? OR id IN"
+            " (SELECT id FROM jobs_receipts WHERE expires <= ? ORDER BY expires LIMIT 2)",
+            (receipt, tables.now),
+        )
+        tables.write(
+            "INSERT INTO jobs_receipts VALUES (?, ?, ?, ?)",
+            (receipt, digest, tables.now + keep, value),
+        )
+
+
+def receipt_of(target: str, operation: str) -> str:
+    """Return the id of the receipt for a call of a run or an entity. `operation` is a key, or random."""
+    return f"{target}\n{operation}"

@@ -1,0 +1,222 @@
+"""`Tables`: reads and writes the rows of one transaction as structs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from cache.durable.data.rows import (
+    Details,
+    Mail,
+    Offer,
+    Row,
+    RunState,
+    ScheduleRecord,
+    StepRecord,
+)
+from cache.durable.errors import UnknownRunError
+
+# Any: the values of columns, in this whole module.
+
+COLUMNS: Final = (
+    "seq, id, task, queue, submitted, lane, due, state, worker, token, activity, mail, seen, kept,"
+    " ended, details"
+)
+_CHANGING: Final = (
+    "lane = ?, due = ?, state = ?, worker = ?, token = ?, activity = ?, mail = ?, seen = ?, kept = ?,"
+    " ended = ?, details = ?"
+)
+_BY_SEQ: Final = f"SELECT {COLUMNS} FROM jobs_runs WHERE seq = ?"
+_BY_ID: Final = f"SELECT {COLUMNS} FROM jobs_runs WHERE id = ?"
+_PUT: Final = f"UPDATE jobs_runs SET {_CHANGING} WHERE seq = ?"
+_PUT_WITH_PAYLOAD: Final = f"UPDATE jobs_runs SET {_CHANGING}, payload = ? WHERE seq = ?"
+
+LAST: Final = "\U0010ffff"
+"""Follows a prefix in the upper bound of the texts that begin with it."""
+
+OFFERS_MAX: Final = 256
+
+encode: Final = msgspec.msgpack.Encoder().encode
+_STATES: Final = {state.value: state for state in RunState}
+_DETAILS: Final = msgspec.msgpack.Decoder(Details)
+_STEPS: Final = msgspec.msgpack.Decoder(StepRecord)
+_SCHEDULES: Final = msgspec.msgpack.Decoder(ScheduleRecord)
+_offers: dict[str, Offer] = {}
+
+
+class Transaction(Protocol):
+    """A transaction of a database. Statements have `?` for None, int, float, str and bytes.
+
+    Transactions that write are serializable, except that a `Submit` may come between their statements.
+    """
+
+    @property
+    def now(self) -> float:
+        """The wall time of the database."""
+        ...
+
+    def read(self, statement: str, values: Sequence[Any] = (), /) -> list[tuple[Any, ...]]:
+        """Return the rows of a statement that changes nothing."""
+        ...
+
+    def write(self, statement: str, values: Sequence[Any] = (), /) -> None:
+        """Run a statement that changes rows. It may wait for the next one that returns rows."""
+        ...
+
+    def insert(self, statement: str, values: Sequence[Any], /) -> list[tuple[Any, ...]]:
+        """Run a statement that changes rows, and return those of its `RETURNING`."""
+        ...
+
+
+class Tables:
+    """The statements that several operations share."""
+
+    __slots__ = ("history_bytes", "insert", "now", "read", "write")
+
+    def __init__(self, transaction: Transaction) -> None:
+        self.now = transaction.now
+        self.read, self.write, self.insert = transaction.read, transaction.write, transaction.insert
+        self.history_bytes = 0
+        """The change of that number which `finish` has yet to store."""
+
+    def finish(self) -> None:
+        """Store the sums of this transaction."""
+        if change := self.history_bytes:
+            self.history_bytes = 0
+            self.write(
+                "UPDATE jobs_numbers SET value = value + ? WHERE name = 'history_bytes'", (change,)
+            )
+
+    def next_token(self, last: int) -> int:
+        """Return a higher token. The clock lets it rise after its row was removed, too."""
+        return max(last + 1, int(self.now * 1000) << 16)
+
+    # -- runs ------------------------------------------------------------------------------------
+
+    def runs(self, condition: str, values: Sequence[Any] = ()) -> list[Row]:
+        """Return the runs that the rest of a statement selects."""
+        found = self.read(f"SELECT {COLUMNS} FROM jobs_runs WHERE {condition}", values)
+        return [row_of(one) for one in found]
+
+    def by_seq(self, seq: int) -> Row | None:
+        """Return a run, if it exists."""
+        found = self.read(_BY_SEQ, (seq,))
+        return row_of(found[0]) if found else None
+
+    def by_id(self, run_id: str) -> Row | None:
+        """Return a run, if it exists."""
+        found = self.read(_BY_ID, (run_id,))
+        return row_of(found[0]) if found else None
+
+    def known(self, run_id: str) -> Row:
+        """Return a run, or raise `UnknownRunError`."""
+        if (run := self.by_id(run_id)) is None:
+            raise unknown_run(run_id)
+        return run
+
+    def payload(self, seq: int) -> bytes:
+        """Return the arguments of a run, or its result if it is done."""
+        payload: bytes = self.read("SELECT payload FROM jobs_runs WHERE seq = ?", (seq,))[0][0]
+        return payload
+
+    def put(self, run: Row, payload: bytes | None = None) -> None:
+        """Store the changes of a run, and a new payload if there is one."""
+        if run.worker is None:
+            run.seen = run.mail
+        values = (
+            run.lane,
+            run.due,
+            run.state.value,
+            run.worker,
+            run.token,
+            int(run.activity),
+            run.mail,
+            run.seen,
+            int(run.kept),
+            run.ended,
+            encode(run.details),
+        )
+        if payload is None:
+            self.write(_PUT, (*values, run.seq))
+        else:
+            self.write(_PUT_WITH_PAYLOAD, (*values, payload, run.seq))
+
+    def steps(self, seq: int) -> dict[str, StepRecord]:
+        """Return the steps of a run by place."""
+        found = self.read("SELECT place, record FROM jobs_steps WHERE run = ?", (seq,))
+        return {place: _STEPS.decode(record) for place, record in found}
+
+    def step(self, seq: int, place: str) -> StepRecord | None:
+        """Return one step, if it is recorded."""
+        found = self.read("SELECT record FROM jobs_steps WHERE run = ? AND place = ?", (seq, place))
+        return _STEPS.decode(found[0][0]) if found else None
+
+    def put_step(self, seq: int, place: str, record: StepRecord | None) -> None:
+        """Store a step, or remove it."""
+        if record is None:
+            self.write("DELETE FROM jobs_steps WHERE run = ? AND place = ?", (seq, place))
+        else:
+            self.write(
+                "INSERT INTO jobs_steps VALUES (?, ?, ?)"
+                " ON CONFLICT (run, place) DO UPDATE SET record = excluded.record",
+                (seq, place, encode(record)),
+            )
+
+    def mail(self, seq: int, after: int = 0) -> list[Mail]:
+        """Return the mail of a run in order, from the number that follows `after`."""
+        found = self.read(
+            "SELECT number, name, arrived, value FROM jobs_mail WHERE run = ? AND number > ?"
+            " ORDER BY number",
+            (seq, after),
+        )
+        return [Mail(*one) for one in found]
+
+    # -- others ----------------------------------------------------------------------------------
+
+    def workers(self) -> dict[str, Offer]:
+        """Return the workers by name. One that has died stays until another one notices that."""
+        workers = {}
+        for name, digest in self.read(
+            "SELECT name, digest FROM jobs_workers ORDER BY name"
+        ):
+            if (offer := _offers.get(digest)) is None:
+                if len(_offers) >= OFFERS_MAX:
+                    _offers.clear()
+                statement = "SELECT offer FROM jobs_workers WHERE digest = ? LIMIT 1"
+                for (encoded,) in self.read(statement, (digest,)):
+                    offer = _offers[digest] = msgspec.msgpack.decode(encoded, type=Offer)
+            if offer is not None:
+                workers[name] = offer
+        return workers
+
+    def lanes(self) -> list[tuple[Any, ...]]:
+        """Return each lane with waiting runs, and its first due time. That takes two seeks for each."""
+        return self.read(
+            "WITH RECURSIVE lanes (name) AS ("
+            " SELECT min(lane) FROM jobs_runs WHERE due IS NOT NULL UNION ALL"
+            " SELECT (SELECT min(lane) FROM jobs_runs WHERE due IS NOT NULL AND lane > name)"
+            " FROM lanes WHERE name IS NOT NULL)"
+            " SELECT name, (SELECT min(due) FROM jobs_runs WHERE due IS NOT NULL AND lane = name)"
+            " FROM lanes WHERE name IS NOT NULL"
+        )
+
+    def schedules(self, condition: str, values: Sequence[Any] = ()) -> list[ScheduleRecord]:
+        """Return the schedules that the rest of a statement selects."""
+        found = self.read(f"SELECT record FROM jobs_schedules WHERE {condition}", values)
+        return [_SCHEDULES.decode(record) for (record,) in found]
+
+
+def row_of(values: Sequence[Any]) -> Row:
+    """Return the run that begins a row of `COLUMNS`."""
+    run = Row(*values[:16])
+    run.state, run.details = _STATES[values[7]], _DETAILS.decode(values[15])
+    return run
+
+
+def unknown_run(run_id: str) -> UnknownRunError:
+    """Return the error for an id without a run."""
+    return UnknownRunError(
+        f"no run has the id {run_id!r}; it was never submitted, or it has ended and was removed"
+    )

@@ -1,0 +1,200 @@
+"""The changes of a run's state that several operations share.
+
+    from               to                  cause
+    waiting, changed   running             a worker claims it, or its wait in that worker ends
+    running            waiting             every branch waits; a failed attempt, a restart or a crash
+    running            changed             the code does not match the records
+    running, waiting   done, failed        the body ends, or crashes too often
+    any unfinished     cancelled           `Run.cancel`
+    cancelled          failed              its clean-up fails
+    failed, changed    waiting, cancelled  `Run.retry`
+
+A cancelled run is claimed and released like any other while it cleans up, and keeps its state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from cache.durable.data.rows import (
+    CLEANUP_OFFSET,
+    ENDING,
+    Activity,
+    Ending,
+    Kept,
+    Row,
+    RunState,
+    StepKind,
+    StepRecord,
+    Why,
+    lane_of,
+)
+from cache.durable.data.tables import LAST, Tables, encode
+
+ROW_BYTES: Final = 400
+"""The size of a run with its index entries, apart from its payload, steps and failure."""
+
+
+def change_lane(run: Row, **fields: object) -> None:
+    """Move a run to the lane that differs from its own in these fields."""
+    lane = lane_of(run.lane)
+    if any(getattr(lane, name) != value for name, value in fields.items()):
+        run.lane = replace(lane, **fields).encode()
+
+
+def release(run: Row, due: float | None, why: Why = Why.QUEUE) -> None:
+    """Take a run out of its worker. Any worker may claim it at `due`."""
+    run.worker, run.activity, run.due = None, Activity.NONE, due
+    run.details.why, run.details.until, run.details.signals = why, due, ()
+    if not run.details.is_cancelled:
+        run.state = RunState.WAITING
+
+
+def post(tables: Tables, run: Row, name: str, value: bytes) -> None:
+    """Give a run mail, and wake it if it waits for that. The caller stores the run."""
+    run.mail += 1
+    tables.write(
+        "INSERT INTO jobs_mail VALUES (?, ?, ?, ?, ?)", (run.seq, run.mail, name, tables.now, value)
+    )
+    is_awaited = name.startswith(ENDING) or name in run.details.signals
+    if is_awaited and run.worker is None and run.ended is None:
+        run.due = tables.now if run.due is None else min(run.due, tables.now)
+
+
+def ending_of(tables: Tables, run: Row, result: bytes | None = None) -> Ending:
+    """Return the outcome of a run that has ended."""
+    if run.state is RunState.DONE:
+        return Ending(run.id, run.task, tables.payload(run.seq) if result is None else result)
+    return Ending(run.id, run.task, None, None if run.details.is_cancelled else run.details.failure)
+
+
+def end(tables: Tables, run: Row, state: RunState, result: bytes | None = None) -> None:
+    """Give a run its last state, and store it. No worker has it afterwards."""
+    _announce(tables, run, state, result)
+    abandon(tables, run)
+    _retire(tables, run, result)
+
+
+def cancel(tables: Tables, first: Row) -> None:
+    """Cancel an unfinished run, and the runs that do its steps."""
+    runs = [first]
+    while runs:
+        run = runs.pop()
+        run.details.is_cancelled, run.details.crashes, run.details.difference = True, 0, ""
+        run.details.failure = None
+        _announce(tables, run, RunState.CANCELLED, None)
+        runs += _disown(tables, run, "")
+        if run.worker is not None:
+            run.mail += 1
+        elif run.details.has_steps:  # A body without any would do its whole work again.
+            release(run, tables.now)
+        else:
+            _retire(tables, run, None)
+            continue
+        tables.put(run)
+
+
+def abandon(tables: Tables, run: Row, prefix: str = "") -> None:
+    """Cancel the runs that do the open steps below `prefix`, because no body awaits them."""
+    for child in _disown(tables, run, prefix):
+        cancel(tables, child)
+
+
+def _disown(tables: Tables, run: Row, prefix: str) -> list[Row]:
+    if not run.details.has_steps:
+        return []
+    own, values = "run = ? AND name >= ? AND name < ?", (run.seq, *mail_range(prefix))
+    children = tables.runs(f"seq IN (SELECT target FROM jobs_awaits WHERE {own} AND owns = 1)", values)
+    tables.write(f"DELETE FROM jobs_awaits WHERE {own}", values)
+    return children
+
+
+def mail_range(prefix: str) -> tuple[str, str]:
+    """Return the bounds of the names of the endings for the steps below `prefix`."""
+    return f"{ENDING}{prefix}", f"{ENDING}{prefix}{LAST}"
+
+
+def _announce(tables: Tables, run: Row, state: RunState, result: bytes | None) -> None:
+    run.state, run.ended, run.details.step = state, tables.now, ""
+    if not run.details.is_awaited:
+        return
+    run.details.is_awaited, ending = False, encode(ending_of(tables, run, result))
+    for seq, name in tables.read("SELECT run, name FROM jobs_awaits WHERE target = ?", (run.seq,)):
+        if seq != run.seq and (waiter := tables.by_seq(seq)) is not None:
+            post(tables, waiter, name, ending)
+            tables.put(waiter)
+    tables.write("DELETE FROM jobs_awaits WHERE target = ?", (run.seq,))
+
+
+def _retire(tables: Tables, run: Row, result: bytes | None) -> None:
+    """Make a run part of the history."""
+    details = run.details
+    run.worker, run.activity, run.due, details.signals = None, Activity.NONE, None, ()
+    if run.state is RunState.FAILED:
+        run.kept = Kept.FAILED
+    else:
+        run.kept, result = Kept.KEYED if details.is_keyed else Kept.FINISHED, result or b""
+        if run.mail:
+            tables.write("DELETE FROM jobs_mail WHERE run = ?", (run.seq,))
+    details.size = ROW_BYTES + len(result or b"") + len(encode(details.failure))
+    if details.has_steps:
+        statement = "SELECT sum(length(record) + 50) FROM jobs_steps WHERE run = ?"
+        details.size += int(tables.read(statement, (run.seq,))[0][0] or 0)
+    tables.history_bytes += details.size
+    tables.put(run, result)
+
+
+def remove(tables: Tables, run: Row) -> None:
+    """Delete a run that is part of the history."""
+    tables.history_bytes -= run.details.size
+    if run.details.has_steps:
+        tables.write("DELETE FROM jobs_steps WHERE run = ?", (run.seq,))
+    if run.mail:
+        tables.write("DELETE FROM jobs_mail WHERE run = ?", (run.seq,))
+    tables.write("DELETE FROM jobs_runs WHERE seq = ?", (run.seq,))
+
+
+def reopen(tables: Tables, run: Row) -> None:
+    """Remove the steps that the next attempt of a run, or of its clean-up, makes again."""
+    steps = tables.steps(run.seq) if run.details.has_steps else {}
+    if run.details.is_cancelled:
+        places = [
+            place
+            for place, step in steps.items()
+            if step.failure is not None
+            and not step.is_followed
+            and max(map(int, place.split("/"))) > CLEANUP_OFFSET
+        ]
+    else:
+        places = steps_to_repeat(steps, "")
+    for place in places:
+        tables.put_step(run.seq, place, None)
+
+
+def steps_to_repeat(steps: Mapping[str, StepRecord], prefix: str) -> list[str]:
+    """Return the places of the steps below `prefix` that a new attempt runs again.
+
+    Those are the failed or unfinished steps at the end of each branch. A failure that later steps follow
+    stays, because the body has handled it: those steps may have undone the earlier ones.
+    """
+    inside = [place.removeprefix(prefix) for place in steps if place.startswith(prefix)]
+    if not inside:
+        return []
+    last = f"{prefix}{max(int(rest.partition('/')[0]) for rest in inside)}"
+    step = steps.get(last)
+    if step is not None and step.is_followed:
+        return []
+    if step is not None and step.kind is StepKind.GATHER:
+        branches: dict[str, dict[str, StepRecord]] = {}
+        for place in (one for one in steps if one.startswith(f"{last}/")):
+            number = place.removeprefix(f"{last}/").partition("/")[0]
+            branches.setdefault(f"{last}/{number}/", {})[place] = steps[place]
+        return [one for start, own in branches.items() for one in steps_to_repeat(own, start)]
+    if step is not None and step.result is not None:
+        return []
+    # An unfinished sleep or wait keeps its end.
+    is_repeated = step is not None and (step.has_ended or step.kind is StepKind.CALL)
+    return [last] * is_repeated + steps_to_repeat(steps, f"{last}/")

@@ -1,0 +1,69 @@
+"""`Database`: runs operations on the tables of one application, and shows which workers are alive."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+from cache.clock import Clock
+from cache.durable.data.operation import Operation
+
+# Any: the results of operations of all kinds.
+
+
+class Database:
+    """One process's connection to the tables. Its async methods are called on one event loop.
+
+    Args:
+        clock: that of this process.
+        label: begins the names of this process's workers, such as "web-1:4211".
+        seed: makes the ids of this process differ from those of any other.
+    """
+
+    pulse_interval: float | None = 0.25
+    """Seconds between two calls of `pulses`. None if this process is the only one."""
+
+    def __init__(self, clock: Clock, label: str, seed: int) -> None:
+        self.clock, self.label, self.seed = clock, label, seed
+
+    async def apply(self, operations: Sequence[Operation[Any]], timeout: float) -> list[Any]:
+        """Return the outcomes of `apply_all` in one transaction, once its changes are durable.
+
+        A batch that changes nothing takes no lock. One call runs at a time, besides any number whose only
+        operation `is_long`. A call that raised never takes effect after a later one.
+
+        Raises:
+            RejectedError: nothing was changed; `UnavailableError` after `timeout` seconds without the lock.
+            IndeterminateError: the batch may have been applied.
+            StorageError: the disk is full or damaged, and a repetition will not help soon.
+        """
+        raise NotImplementedError
+
+    def apply_blocking(self, operation: Operation[Any], timeout: float) -> list[Any] | None:
+        """Act like `apply` in the calling thread, which may be any. Return None to go through the loop."""
+        return None
+
+    async def listen(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` on this loop soon after any process has changed a row, until `close`.
+
+        It is also called after changes may have been missed. Several changes may share a call.
+        """
+        raise NotImplementedError
+
+    async def enter(self, worker: str) -> None:
+        """Show from now on that this process is alive, under this name instead of any earlier one."""
+        raise NotImplementedError
+
+    async def pulses(self, workers: Collection[str]) -> dict[str, object]:
+        """Change this process's pulse, and return those of `workers`, without the ones known to be dead.
+
+        A pulse is any value that changes at least every second while its process calls this method.
+
+        Raises:
+            CacheError: the others may not have seen this pulse.
+        """
+        raise NotImplementedError
+
+    async def close(self) -> None:
+        """Disconnect, which ends this process's presence. Idempotent."""
+        raise NotImplementedError
