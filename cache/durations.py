@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import math
 import re
+from contextlib import suppress
 from datetime import timedelta
 from typing import Final
 
@@ -97,6 +98,19 @@ def lease_of(lease: Wait) -> float:
     if not LEASE_MIN <= seconds <= LEASE_MAX:
         raise ConfigError(f"lease={lease!r}: must be {LEASE_MIN} to {LEASE_MAX:.0f} seconds")
     return seconds
+
+
+def parse_rate(rate: str) -> tuple[int, float]:
+    """Return the number and the seconds of a rate such as "5/10s" or "100/hour", or raise `ConfigError`."""
+    text = re.sub(
+        r" ?(second|sec|minute|min|hour|day|week)s?$", lambda word: word[1][0], str(rate).strip()
+    )
+    count, _, period = text.replace(" per ", "/").partition("/")
+    with suppress(ValueError):
+        period = period.strip()
+        if int(count) > 0 and (window := parse_ttl(f"1{period}" if period.isalpha() else period)):
+            return int(count), window
+    raise ConfigError(f"rate={rate!r}: write a positive number and a period, such as '5/10s'")
 
 
 def _to_float(number: float) -> float:

@@ -1,9 +1,10 @@
 """Durable work without a broker: background tasks, cron, singletons, workflows and entities."""
 
 from cache.durable.app import App, TaskOptions
-from cache.durable.catalog import Tick
 from cache.durable.check import Difference
 from cache.durable.config import AppConfig
+from cache.durable.cron import Tick
+from cache.durable.data.rows import RunState, Why
 from cache.durable.entities import Entities, Entity, task
 from cache.durable.errors import (
     Fatal,
@@ -24,11 +25,23 @@ from cache.durable.ready import (
     http,
     shell,
 )
-from cache.durable.records import RunState, Why
-from cache.durable.reports import Report, RunStatus, ScheduleStatus, SingletonStatus, StepStatus
-from cache.durable.steps import call_id, gather, now, restart, signal, sleep, token, version
+from cache.durable.reports import Report
+from cache.durable.runs import Run, Runs
+from cache.durable.schedules import Schedules
+from cache.durable.statuses import Progress, RunStatus, ScheduleStatus, SingletonStatus, StepStatus
+from cache.durable.steps import (
+    call_id,
+    gather,
+    now,
+    progress,
+    restart,
+    signal,
+    sleep,
+    token,
+    version,
+)
 from cache.durable.sync import SyncApp, SyncRun
-from cache.durable.tasks import BlockingTask, Run, Task
+from cache.durable.tasks import BlockingTask, Task
 
 __all__ = [
     "App",
@@ -44,12 +57,15 @@ __all__ = [
     "HttpError",
     "HttpResponse",
     "KeyConflictError",
+    "Progress",
     "Report",
     "Run",
     "RunCancelledError",
     "RunState",
     "RunStatus",
+    "Runs",
     "ScheduleStatus",
+    "Schedules",
     "SingletonStatus",
     "StepStatus",
     "SyncApp",
@@ -67,6 +83,7 @@ __all__ = [
     "gather",
     "http",
     "now",
+    "progress",
     "restart",
     "shell",
     "signal",

@@ -6,58 +6,48 @@ import asyncio
 import functools
 import inspect
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from collections.abc import Callable, Coroutine
 from dataclasses import Field
+from datetime import datetime
 from types import TracebackType
-from typing import Any, Final, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
-from zoneinfo import ZoneInfo
-
-from cronsim import CronSimError
+from typing import Any, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 
 from cache.asyncio_cleanup import anyio_shield
 from cache.background import wait_for
-from cache.clock import Clock
-from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.node import Node
-from cache.durable.board import Board
-from cache.durable.caller import Caller
-from cache.durable.catalog import Catalog, EntitySpec, Schedule, TaskSpec, Tick, source_digest
+from cache.durable.catalog import Catalog, EntitySpec, TaskSpec, source_digest
 from cache.durable.check import Difference, differences
-from cache.durable.config import AppConfig, Duration, seconds
+from cache.durable.client import Client
+from cache.durable.config import AppConfig, Duration, check_name, check_run_id, seconds
+from cache.durable.cron import Schedule, Tick
+from cache.durable.data.claims import owner_of
+from cache.durable.data.queries import CountRuns, ReadRuns, ReadSteps
+from cache.durable.data.rows import SHARD_COUNT
+from cache.durable.data.tables import unknown_run
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.frames import CURRENT
-from cache.durable.host.store import HostStore
-from cache.durable.locations import OnCluster, OnHost, location_of
-from cache.durable.member import Member
+from cache.durable.locations import location_of
 from cache.durable.placement import Workers, check_priority
-from cache.durable.records import decode_shard
 from cache.durable.reports import Report
-from cache.durable.store import SHARD_COUNT, Store
-from cache.durable.tasks import BlockingTask, Run, Task, check_name, check_run_id
+from cache.durable.runs import Run, Runs
+from cache.durable.schedules import Schedules
+from cache.durable.session import Session
+from cache.durable.statuses import StepStatus, timeline_of
+from cache.durable.tasks import BlockingTask, Task
+from cache.durable.worker.threads import StartThread, start_thread
+from cache.durable.worker.worker import Worker
+from cache.durations import parse_rate
 from cache.errors import ConfigError, require
 from cache.forks import watch
 from cache.interface import Cache
 from cache.sync import SyncCache
-from cache.threads import in_thread
 
 # Any: the application's functions, in this whole module.
 
 P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[[], Any])
-
-SHORTHANDS: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
-"""The names of schedules in crontab(5)."""
 
 
 class TaskOptions(TypedDict, total=False):
@@ -77,6 +67,8 @@ class TaskOptions(TypedDict, total=False):
     """Runs of one queue start in the order of their submission. Without `on=`, all run in one worker."""
     concurrency: int | None
     """Number of runs of the queue that execute at once. Without `queue`, the task gets one of its own."""
+    rate: str | None
+    """Starts of its attempts in all workers together, such as "10/s" or "500/hour". They are evenly spaced."""
     priority: int
     """From -100 to 100; 0 by default. Of the runs that wait for the same slot, a higher one starts first."""
     on: Workers
@@ -109,8 +101,6 @@ class App:
             URL, or else "app". On one host, another name has the folder `work-NAME` beside `work`.
         memory: accepts a cluster without `data_dir`, which loses the work when most of its members stop.
         keeper: with PostgreSQL, lists the living workers in etcd instead of a table: `etcd://HOST:PORT`.
-        network: with PostgreSQL, gives `bind`, `advertise`, `port_range` and `tls` for the calls between
-            workers. By default a worker listens on a free port of the address that reaches the database.
 
     Raises:
         ConfigError: the URL is malformed, or the location cannot store durable work.
@@ -124,22 +114,22 @@ class App:
         name: str | None = None,
         memory: bool = False,
         keeper: str | EtcdPeers | None = None,
-        network: ClusterConfig | None = None,
     ) -> None:
         if name is not None:
             is_plain = isinstance(name, str) and re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII)
             require(bool(is_plain), "name", name, "must be 1 to 64 letters, digits, dots or dashes")
         self.config = config or AppConfig()
-        self._location = location_of(
-            where, name=name, keeper=keeper, network=network, memory=memory
-        )
-        self._catalog = Catalog()
-        self._caller = Caller(self.config)
+        location = location_of(where, name=name, keeper=keeper, memory=memory)
+        self._session, self._catalog = Session(self.config, location), Catalog()
+        self.schedules = Schedules(self._session)
+        """Lists the schedules, and adds, pauses and removes them at run time."""
+        self._worker: Worker | None = None
         self._is_open = False
-        self._inherited: Member | None = None
-        """The member of the process that forked this one. Its finalizers must not run here."""
+        self._inherited: object = None
+        """The client and the worker of the process that forked this one. Their finalizers must not run here."""
+        self._start_thread: StartThread = start_thread
         self._wait_for = wait_for
-        """Blocks a thread until the app's loop has run its call. `WorkSimulator` replaces it."""
+        """Blocks a thread until the app's loop has run its call. `WorkSimulator` replaces these two."""
         watch(self, App._forked)
 
     def __repr__(self) -> str:
@@ -165,15 +155,18 @@ class App:
         """
         if function is None:
             return functools.partial(self.task, **options)
+        return self._declare(function, options)
+
+    def _declare(self, function: Any, options: TaskOptions, *, is_scheduled: bool = False) -> Any:
         if isinstance(function, (staticmethod, classmethod)):
             function = function.__func__
-        spec = self._spec(function, options)
+        spec = self._spec(function, options, is_scheduled=is_scheduled)
         if (limit := options.get("concurrency")) is not None:
             assert spec.queue is not None
             known = self._catalog.concurrency.setdefault(spec.queue, limit)
             require(known == limit, "concurrency", limit, f"queue {spec.queue} has {known} already")
         self._catalog.tasks[spec.name] = spec
-        return (Task if spec.is_async else BlockingTask)(spec, self._caller)
+        return (Task if spec.is_async else BlockingTask)(spec, self._session)
 
     def cron(self, when: str, *, tz: str = "UTC", **options: Unpack[TaskOptions]) -> TaskDecorator:
         """Declare a task that one worker submits at each tick of a schedule. It receives a `Tick`.
@@ -194,13 +187,13 @@ class App:
         Raises:
             ConfigError: the expression or the zone is unknown, or the function cannot take a `Tick`.
         """
-        schedule = _schedule(when, tz)
+        schedule = Schedule.parse(when, tz)
         if options.get("queue") or options.get("concurrency"):
             raise ConfigError("cron runs one tick at a time; leave out queue and concurrency")
 
         def declare(function: Any) -> Any:
             _require_parameters(function, "one parameter, a Tick", None)
-            declared = self.task(function, **options)
+            declared = self._declare(function, options, is_scheduled=True)
             spec = self._catalog.tasks[declared.name]
             spec.signature.declare_first(Tick)
             self._catalog.schedules[spec.name] = schedule
@@ -227,37 +220,39 @@ class App:
         self._catalog.singletons[spec.name] = spec
         return function
 
-    def entity(self, kind: type[E], /) -> Entities[E]:
-        """Declare a subclass of `Entity`, and return its entities. They are stored under the class's name.
+    def entity(self, kind: type[E], /, *, name: str | None = None) -> Entities[E]:
+        """Declare a subclass of `Entity`, and return its entities.
+
+        They are stored under `name`, which is the class's by default. Set it when you rename the class.
 
         Raises:
             ConfigError: the class is unsuitable, another one has its name, or the app is already running.
         """
         if not (isinstance(kind, type) and issubclass(kind, Entity)):
             raise ConfigError(f"{kind!r}: app.entity takes a subclass of Entity")
-        self._check_declarable(kind.__name__, is_taken=kind.__name__ in self._catalog.entities)
+        stored = check_name("name", kind.__name__ if name is None else name)
+        require("/" not in stored, "name", stored, "must not contain a slash")
+        self._check_declarable(stored, is_taken=stored in self._catalog.entities)
         if kind.__init__ is not object.__init__:
             raise ConfigError(
                 f"{kind.__name__}.__init__ is never called; give its attributes defaults"
             )
-        for name, _ in inspect.getmembers(kind, lambda value: isinstance(value, Field)):
+        for attribute, _ in inspect.getmembers(kind, lambda value: isinstance(value, Field)):
             raise ConfigError(
-                f"{kind.__name__}.{name}: write the default itself, such as []; each entity gets a copy"
+                f"{kind.__name__}.{attribute}: write the default itself, such as []; each entity gets a copy"
             )
-        for name, _ in inspect.getmembers(kind, inspect.ismemberdescriptor):
-            if name != "id":
-                raise ConfigError(f"{kind.__name__}.{name} would not be stored; remove __slots__")
-        spec = self._catalog.entities[kind.__name__] = EntitySpec(kind)
+        for slot, _ in inspect.getmembers(kind, inspect.ismemberdescriptor):
+            if slot != "id":
+                raise ConfigError(f"{kind.__name__}.{slot} would not be stored; remove __slots__")
+        spec = self._catalog.entities[stored] = EntitySpec(kind, stored)
         tasks: dict[str, Task[..., Any]] = {}
-        entities = Entities[E](spec, self._caller, tasks)
-        for name in spec.methods:
-            if hasattr(method := getattr(kind, name), TASK_MARK):
-                tasks[name] = self.task(
-                    _on_reference(method, entities), name=f"{kind.__name__}.{name}"
-                )
+        entities = Entities[E](spec, self._session, tasks)
+        for own in spec.methods:
+            if hasattr(method := getattr(kind, own), TASK_MARK):
+                tasks[own] = self.task(_on_reference(method, entities), name=f"{stored}.{own}")
         return entities
 
-    def _spec(self, function: Any, options: TaskOptions) -> TaskSpec:
+    def _spec(self, function: Any, options: TaskOptions, *, is_scheduled: bool = False) -> TaskSpec:
         if (
             not callable(function)
             or inspect.isgeneratorfunction(function)
@@ -312,6 +307,11 @@ class App:
             queue=queue or (name if limit else None),
             on=on,
             priority=options.get("priority", 0),
+            origin="" if "name" in options else _origin(function),
+            rate=None if (rate := options.get("rate")) is None else parse_rate(rate),
+            has_own_queue=queue is None,
+            is_scheduled=is_scheduled,
+            concurrency=self._catalog.concurrency,
         )
 
     def _check_declarable(self, name: str, *, is_taken: bool) -> None:
@@ -345,150 +345,122 @@ class App:
 
         Raises:
             ConfigError: the app is already running, or its location cannot be used.
-            StorageError: the journal is damaged, the disk is full, or the database cannot be reached.
+            StorageError: the file is damaged, the disk is full, or the database cannot be reached.
         """
-        if (member := self._caller.member) is not None and member.has_stopped:
-            self._is_open = False  # Its event loop has ended without `close`.
+        session = self._session
+        if session.client is not None and session.client.has_stopped:
+            self._discard()  # Its event loop has ended without `close`.
         if self._is_open:
             raise ConfigError("the app is already running in this process; start it once")
-        self._is_open, self._caller.member = True, None
+        self._is_open = True
         try:
-            opened = await self._location.open(self.config, is_worker=worker, may_create=create)
-            member = self._caller.member = Member(
-                opened, catalog=self._catalog, config=self.config, is_worker=worker
-            )
-            await member.start()
-            if isinstance(self._location, OnCluster) and self._location.link is not None:
-                self._location.link.own_board = self._board(self.report)
+            database = await session.location.open(self.config, is_worker=worker, may_create=create)
+            session.client = Client(database, self.config)
+            if worker:
+                self._worker = Worker(session.client, self._catalog, self._start_thread)
+                await self._worker.start()
         except BaseException:
-            self._discard_member()
+            await self.close()
+            self._discard()
             raise
 
     async def close(self) -> None:
-        """Let running tasks finish within `leave_timeout`. Other workers continue the rest. Idempotent."""
-        if (member := self._caller.member) is not None:
-            try:
-                with anyio_shield():
-                    await member.close()
-            finally:
-                if self._caller.member is member:
-                    self._discard_member()
+        """Let running tasks finish within `leave_timeout`. Other workers continue the rest. Idempotent.
 
-    def _discard_member(self) -> None:
-        self._is_open, self._caller.member = False, None
+        A task that swallows its cancellation gets `cleanup_timeout` more, and is then logged and left behind.
+        """
+        if (client := self._session.client) is None:
+            return
+        with anyio_shield():
+            try:
+                if self._worker is not None and not client.has_stopped:
+                    await self._worker.close()
+            finally:
+                if self._session.client is client:
+                    self._discard()
+                if client.loop is asyncio.get_running_loop():
+                    await client.close()
+
+    def _discard(self) -> None:
+        self._is_open, self._session.client, self._worker = False, None, None
 
     def _forked(self) -> None:
-        self._inherited = self._caller.member or self._inherited
+        if self._session.client is not None:
+            self._inherited = self._inherited, self._session.client, self._worker
         CURRENT.set(None)  # A process pool serves other runs than the one that forked it.
-        self._discard_member()
+        self._discard()
 
     def _running_loop(self) -> asyncio.AbstractEventLoop | None:
-        member = self._caller.member
-        return None if member is None or member.has_stopped else member.loop
+        client = self._session.client
+        return None if client is None or client.has_stopped else client.loop
 
     # -- stored work -----------------------------------------------------------------------------
 
     def run(self, run_id: str) -> Run[Any]:
         """Return the handle of a run. Its result is plain data; `Task.run` also rebuilds classes."""
-        return Run(self._caller, check_run_id(run_id))
+        return Run(self._session, check_run_id(run_id))
+
+    def runs(
+        self,
+        *,
+        task: str | None = None,
+        state: str | None = None,
+        key: str | None = None,
+        since: datetime | float | None = None,
+        until: datetime | float | None = None,
+    ) -> Runs:
+        """Select runs, to list, cancel, retry or purge them: `await app.runs(state="failed").retry()`.
+
+        Args:
+            task: the name of their task.
+            state: a `RunState`, such as "failed".
+            key: the beginning of their key or id.
+            since: the earliest time of their submission.
+            until: the time before which they were submitted.
+        """
+        return Runs(self._session, task=task, state=state, key=key, since=since, until=until)
+
+    async def counts(self) -> dict[str, dict[str, int]]:
+        """Return the number of runs by task and state. The app need not be running."""
+        async with self._session.visit() as client:
+            return await client.call(CountRuns())
+
+    async def steps(self, run_id: str) -> list[StepStatus]:
+        """Return the recorded steps of a run in order, or raise `UnknownRunError`. The app need not run."""
+        async with self._session.visit() as client:
+            if not (runs := (await client.call(ReadRuns([check_run_id(run_id)]))).runs):
+                raise unknown_run(run_id)
+            return timeline_of((await client.call(ReadSteps([runs[0].seq])))[0])
 
     def owners(self) -> list[str | None]:
-        """Return the address of each shard's owner, or None if it has none. This process's view may be late.
+        """Return the worker of each shard, as this process last saw the workers; None if it saw none.
 
         Raises:
             ClosedError: the app is not running.
         """
-        store = self._caller.running().store
-        return [store.owner(shard) for shard in range(SHARD_COUNT)]
+        self._session.running()
+        workers = {} if self._worker is None else self._worker.workers
+        return [owner_of(shard, workers) for shard in range(SHARD_COUNT)]
 
     async def report(self) -> Report:
-        """Read all stored work. The app need not be running. The cost grows with the number of records."""
-        async with self._inspecting() as (store, clock):
-            return await _read_report(store, clock)
-
-    @asynccontextmanager
-    async def _reading(self) -> AsyncIterator[Callable[[], Awaitable[Report]]]:
-        """Yield a function that reads a report and checks whether a worker is alive.
-
-        The store stays open during the block, even if the app starts or closes.
-        """
-        async with self._own_store() as (store, clock):
-
-            async def read() -> Report:
-                report = await _read_report(store, clock)
-                report.is_abandoned = not await store.has_members()
-                return report
-
-            yield read
-
-    def _board(self, report: Callable[[], Awaitable[Report]]) -> Board:
-        return Board(report, self.run, self._catalog.tasks)
-
-    @asynccontextmanager
-    async def _inspecting(self) -> AsyncIterator[tuple[Store, Clock]]:
-        """Yield the store of the running app, or else one that no member has joined."""
-        if self._running_loop() is asyncio.get_running_loop():
-            member = self._caller.running()
-            yield member.store, member.clock
-        else:
-            async with self._own_store() as own:
-                yield own
-
-    @asynccontextmanager
-    async def _own_store(self) -> AsyncIterator[tuple[Store, Clock]]:
-        opened = await self._location.open(self.config, is_worker=False, may_create=False)
-        try:
-            yield opened.store, opened.environment.clock
-        finally:
-            await opened.store.close()
+        """Copy the stored work into memory. The app need not be running. `runs` is faster for many."""
+        async with self._session.visit() as client:
+            return await Report.read(client)
 
     async def check(self) -> list[Difference]:
         """Replay the unfinished and failed runs against this code; return those that it cannot continue.
 
-        No step is executed and nothing is stored. The code before each recorded step does run.
+        No step is executed and nothing is stored. The code before each recorded step does run. It also
+        reports two tasks with one name, and stored entities whose class is not declared.
         """
-        return await differences(await self.report(), self._catalog, self.config)
-
-    async def salvage(self) -> list[str]:
-        """Rewrite a damaged journal without its unreadable parts, and return their descriptions.
-
-        Runs may be lost or repeated, and entities may go back to an earlier state. The old files are kept.
-
-        Raises:
-            ConfigError: a process is using the journal, or the work is not in the journal of one host.
-        """
-        if not isinstance(self._location, OnHost):
-            raise ConfigError(
-                "salvage repairs only the journal of one host, and this app stores its work elsewhere;"
-                " nothing was checked"
-            )
-        async with self._inspecting() as (store, _):
-            assert isinstance(store, HostStore)
-            return await store.salvage()
+        async with self._session.visit() as client:
+            return await differences(client, self._catalog)
 
 
-async def _read_report(store: Store, clock: Clock) -> Report:
-    shards = map(decode_shard, (await store.read_all()).values())
-    return await in_thread(Report, shards, clock.wall(), pool="reports")
-
-
-def _schedule(when: str, tz: str) -> Schedule:
-    try:
-        zone = ZoneInfo(tz)
-    except (LookupError, ValueError, TypeError, OSError):
-        raise ConfigError(
-            f"tz={tz!r}: unknown time zone; write a name such as 'Europe/Berlin', and install tzdata if the"
-            " system has no zones"
-        ) from None
-    when = SHORTHANDS.get(when, when) if isinstance(when, str) else when
-    try:
-        next(Schedule(when, zone).after(0.0))
-    except (CronSimError, StopIteration, AttributeError) as error:
-        remedy = "write minute, hour, day, month and weekday, as in '0 3 * * *'"
-        if "day-of-week" in str(error):
-            remedy += "; weekdays run from sun (0) to sat (6), so write 'fri-sat,sun' for 'fri-sun'"
-        raise ConfigError(f"when={when!r}: {str(error) or 'it never ticks'}; {remedy}") from None
-    return Schedule(when, zone)
+def _origin(function: Any) -> str:
+    """Return the module of a function; "" for a script, which others import under another name."""
+    module = str(getattr(function, "__module__", ""))
+    return "" if module in ("__main__", "__mp_main__") else module
 
 
 def _is_unbound_method(function: Any) -> bool:

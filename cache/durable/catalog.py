@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import copy
 import inspect
+import socket
 import sys
-from bisect import bisect_right
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import datetime
 from functools import cached_property
 from random import Random
 from typing import Any, Final
-from zoneinfo import ZoneInfo
 
 import msgspec
-from cronsim import CronSim
 
+from cache.durable.config import AppConfig
+from cache.durable.cron import Schedule
+from cache.durable.data.requests import Submit
+from cache.durable.data.rows import Lane, Offer, ScheduleRecord, Terms, shard_of
 from cache.durable.placement import Workers
 from cache.durable.values import PLAIN, Codec, Signature, UnknownFields, check_size, digest_of
 from cache.retries import Backoff
@@ -28,18 +29,6 @@ BACKOFF_MAX: Final = 300.0
 """Seconds of the longest pause before a retry, unless the first pause is longer."""
 
 _STATES: Final = msgspec.msgpack.Decoder(dict[str, bytes])
-
-
-@dataclass(frozen=True, slots=True)
-class Tick:
-    """The argument of a task that `App.cron` schedules."""
-
-    at: datetime
-    """The scheduled time, in the schedule's time zone."""
-    missed: int = 0
-    """Number of earlier ticks that this one replaces, because no worker ran or the task was still busy.
-    The count stops at 100,000.
-    """
 
 
 def backoff(first: float, failures: int, rng: Random) -> float:
@@ -70,6 +59,38 @@ class TaskSpec:
     queue: str | None
     on: Workers | None = None
     priority: int = 0
+    origin: str = ""
+    """The function's module, unless it has a `name=`. Two tasks with one name and two origins clash."""
+    rate: tuple[int, float] | None = None
+    has_own_queue: bool = False
+    """Whether `queue` stands only for its `concurrency`. Its runs then spread over the workers."""
+    is_scheduled: bool = False
+    concurrency: dict[str, int] = field(default_factory=dict)
+    """The limits of all queues of its app."""
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether a call as a step must be a run of its own, which waits for its worker or its turn."""
+        return self.on is not None or self.rate is not None or self.queue in self.concurrency
+
+    def submit(
+        self,
+        run_id: str,
+        arguments: bytes,
+        *,
+        is_keyed: bool,
+        is_child: bool = False,
+        priority: int | None = None,
+        on: Workers | None = None,
+    ) -> Submit:
+        """Return the operation that adds a run of this task."""
+        queue, (group, colons, _) = self.queue, run_id.partition("::")
+        if self.is_scheduled and colons and group == self.name:
+            queue = self.name  # Its ticks take turns.
+        is_grouped = colons and not (group == self.name and self.has_own_queue) and "/" not in group
+        shard = shard_of(run_id) if is_grouped else None
+        lane = Lane(self.name, self.version, self.origin, queue, shard, priority, on, is_child)
+        return Submit(run_id, self.name, queue, lane.encode(), arguments, is_keyed)
 
     @cached_property
     def signature(self) -> Signature:
@@ -90,34 +111,11 @@ class TaskSpec:
         return RuntimeError(f"other code cancelled the asyncio task of {self.name}")
 
 
-@dataclass(frozen=True, slots=True)
-class Schedule:
-    """A cron expression in a time zone."""
-
-    when: str
-    zone: ZoneInfo
-
-    def after(self, instant: float) -> Iterator[datetime]:
-        """Yield the ticks after a wall time. A fixed time ticks once on a day that skips or repeats it."""
-        start = datetime.fromtimestamp(instant - 60, self.zone)
-        seconds = sorted(CronSim(self.when, start).seconds)
-        # cronsim applies that rule only to five fields, and may begin in the past in a repeated hour.
-        for minute in CronSim(" ".join(self.when.split()[-5:]), start):
-            ticks = (minute.replace(second=second) for second in seconds)
-            yield from (tick for tick in ticks if tick.timestamp() > instant)
-
-    def latest(self, tick: datetime, instant: float) -> datetime:
-        """Return the last tick up to a wall time, in logarithmic time. `tick` is any tick up to that time."""
-        starts = range(int(tick.timestamp()) - 1, int(instant))
-        count = bisect_right(starts, instant, key=lambda one: next(self.after(one)).timestamp())
-        return next(self.after(starts[count - 1]))
-
-
 class EntitySpec:
     """Builds the instances of an entity class from their stored state, and encodes that state."""
 
-    def __init__(self, kind: type) -> None:
-        self.kind = kind
+    def __init__(self, kind: type, name: str) -> None:
+        self.kind, self.name = kind, name
         self.methods = {
             name: Signature(method, f"{kind.__name__}.{name}")
             for name, method in inspect.getmembers(kind, inspect.iscoroutinefunction)
@@ -189,3 +187,36 @@ class Catalog:
     schedules: dict[str, Schedule] = field(default_factory=dict)
     singletons: dict[str, TaskSpec] = field(default_factory=dict)
     entities: dict[str, EntitySpec] = field(default_factory=dict)
+
+    def offer(self, config: AppConfig) -> Offer:
+        """Return the description of a worker with these declarations."""
+        tasks = {
+            name: Terms(
+                one.version,
+                one.origin,
+                not one.is_async,
+                one.priority,
+                one.on,
+                one.rate,
+                name in self.schedules,
+            )
+            for name, one in self.tasks.items()
+        }
+        limits = dict.fromkeys(self.schedules, 1) | self.concurrency
+        name, resources = config.worker_name or socket.gethostname(), dict(config.resources)
+        return Offer(
+            name,
+            tuple(config.tags),
+            resources,
+            config.weight,
+            tasks,
+            limits,
+            tuple(self.singletons),
+        )
+
+    def schedule_records(self) -> list[ScheduleRecord]:
+        """Return the schedules that the code declares."""
+        return [
+            ScheduleRecord(name, name, one.when, one.zone.key, 0.0)
+            for name, one in self.schedules.items()
+        ]

@@ -4,25 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from random import Random
+from functools import partial
 
-from cache.clock import SystemClock
-from cache.cluster.scope import Scope
 from cache.durable.catalog import Catalog, TaskSpec
-from cache.durable.config import AppConfig
-from cache.durable.owner.branch import execute
-from cache.durable.owner.committer import Committer
-from cache.durable.owner.execution import Changed, Execution, Mode, Wait
-from cache.durable.owner.gates import Gate
-from cache.durable.owner.shard import Shard, Workplace
-from cache.durable.owner.stored_run import StoredRun
-from cache.durable.owner.threads import Threads
-from cache.durable.records import RunState
-from cache.durable.reports import Report
-from cache.durable.store import MemoryStore
+from cache.durable.client import Client
+from cache.durable.data.holding import Load
+from cache.durable.data.queries import FindRuns, ReadNames, ReadPayload
+from cache.durable.data.rows import Row, RunState, lane_of
+from cache.durable.names import mismatches
+from cache.durable.runs import PAGE_MAX, pages_of
+from cache.durable.worker.branch import execute
+from cache.durable.worker.execution import Changed, Execution, LoopTurns, Mode, Outcome
+from cache.durable.worker.threads import Threads, start_thread
 from cache.errors import CodecError
 
 
@@ -30,7 +24,7 @@ from cache.errors import CodecError
 class Difference:
     """The first place at which the code does not match an unfinished or failed run.
 
-    For a record that cannot be decoded, `run` and `task` are empty.
+    For a clash of names, or stored entities without a class, `run` and `task` are empty.
     """
 
     run: str
@@ -38,79 +32,66 @@ class Difference:
     text: str
 
 
-class _NoSeat:
-    """A `Seat` for executions that only replay. It halts one that has finished."""
+class _Replayer:
+    """The `Host` of an execution that only replays."""
 
-    execution: Execution
+    def __init__(self, client: Client) -> None:
+        self.client, self.turns, self.threads = (
+            client,
+            LoopTurns(),
+            Threads(1, lambda: None, start_thread),
+        )
+        self.outcome: Outcome = None
 
-    def park(self, waits: Collection[Wait], latest: float) -> None:
-        self.execution.halt()
+    def park(self, execution: Execution) -> None:
+        raise AssertionError("a replay never parks")
 
-    async def resume(self) -> None:
-        pass
+    async def resume(self, execution: Execution) -> None:
+        raise AssertionError("a replay never parks")
 
-    async def admit(self, task: str) -> None:
-        pass
-
-    def queued(self) -> AbstractContextManager[None]:
-        return nullcontext()
-
-
-async def differences(report: Report, catalog: Catalog, config: AppConfig) -> list[Difference]:
-    """Return the runs of `report` that the tasks of `catalog` cannot continue. Nothing is stored."""
-    store, scope = MemoryStore(), Scope("check")
-    workplace = Workplace(
-        member="check",
-        config=config,
-        catalog=catalog,
-        clock=SystemClock(),
-        rng=Random(),
-        scope=scope,
-        committer=Committer(store),
-        threads=Threads(1),
-        bodies=Gate(1),
-    )
-    shard = Shard(0, 0, workplace)
-    found = [Difference("", "", text) for text in report.unreadable]
-    scope.spawn(workplace.committer.run(), name="commit")
-    try:
-        for status in report.runs():
-            if status.state not in (RunState.DONE, RunState.CANCELLED):
-                run = StoredRun(report.stored[status.id], shard)
-                if text := await _difference(run, catalog.tasks.get(status.task)):
-                    found.append(Difference(status.id, status.task, text))
-    finally:
-        await scope.close()
-    return found
+    def conclude(self, execution: Execution, outcome: Outcome) -> None:
+        self.outcome = outcome
 
 
-async def _difference(run: StoredRun, spec: TaskSpec | None) -> str:
+async def differences(client: Client, catalog: Catalog) -> list[Difference]:
+    """Return the stored work that the code of `catalog` cannot continue. Nothing is stored."""
+    found: dict[int, Difference] = {}
+    for state in (RunState.WAITING, RunState.RUNNING, RunState.CHANGED, RunState.FAILED):
+        async for page in pages_of(client, FindRuns(PAGE_MAX // 10, state=state)):
+            calls = await asyncio.gather(*(client.call(ReadPayload(run.id)) for run in page.runs))
+            for run, arguments in zip(page.runs, calls, strict=True):
+                if arguments and (
+                    text := await _difference(client, run, arguments, catalog.tasks.get(run.task))
+                ):
+                    found[run.seq] = Difference(run.id, run.task, text)
+    names = mismatches(catalog, await client.call(ReadNames()))
+    others = [Difference("", "", text) for event, text in names if event != "unknown_task"]
+    return others + [found[seq] for seq in sorted(found)]
+
+
+async def _difference(client: Client, run: Row, arguments: bytes, spec: TaskSpec | None) -> str:
     if spec is None:
         return "no task has this name"
-    if spec.version < run.record.version:
-        return f"the run has version {run.record.version}, and its task only {spec.version}"
-    if not run.steps or not spec.is_async:  # Such a body does its own work, so it must not run.
+    if spec.version < (version := lane_of(run.lane).version):
+        return f"the run has version {version}, and its task only {spec.version}"
+    steps = (await client.call(Load(run.seq))).steps if run.details.has_steps else {}
+    if not steps or not spec.is_async:  # Such a body does its own work, so it must not run.
         try:
-            spec.signature.decode(run.arguments)
+            spec.signature.decode(arguments)
         except CodecError as error:
             return str(error)
         return ""
-    seat = _NoSeat()
-    execution = seat.execution = Execution(run, spec, seat, Mode.REPLAY)
-    difference = ""
-
-    async def replay() -> None:
-        nonlocal difference
-        if isinstance(outcome := await execute(execution), Changed):
-            difference = outcome.difference
-
+    run.details.is_cancelled = False  # Its clean-up must not begin here.
+    execution = Execution(replayer := _Replayer(client), run, arguments, spec, Mode.REPLAY)
+    for place, record in steps.items():
+        execution.steps.put(place, record)
     async with asyncio.TaskGroup() as group:  # A halt cancels the task that executes.
-        replaying = group.create_task(replay())
+        replaying = group.create_task(execution.conclude(partial(execute, execution)))
         # A branch that waits for another one, such as at a semaphore, never reaches a step.
-        await asyncio.wait([replaying], timeout=execution.workplace.config.operation_timeout)
+        await asyncio.wait([replaying], timeout=client.config.operation_timeout)
         execution.halt()
     if execution.early_failure is None:
-        return difference
+        return replayer.outcome.difference if isinstance(replayer.outcome, Changed) else ""
     place, failure = execution.early_failure
     lines = re.findall(r'^  File "(.*)", line (\d+)', failure.trace, re.MULTILINE)
     location = f" ({':'.join(lines[-1])})" if lines else ""

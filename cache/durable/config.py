@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Final, cast
+from typing import Final
 
 from cache.cluster.config.checks import require_at_most
 from cache.cluster.config.limits import MIB
@@ -18,8 +18,10 @@ from cache.options import require_numbers
 
 DAY: Final = 86_400.0
 
-HOLDS_PER_LEASE: Final = 3
-"""Requests for a placed run within one lease. The last two thirds of the lease are `session_ttl`."""
+NAME_LENGTH_MAX: Final = 256
+
+STEPS_MAX: Final = 1_000_000
+"""The steps of a clean-up have the numbers above this."""
 
 Duration = float | timedelta | str
 """Seconds, a `timedelta`, or text such as "1h30m"."""
@@ -33,27 +35,23 @@ class AppConfig:
     """
 
     operation_timeout: float = 10.0
-    """Time for `submit` or another call to reach the disk. It outlasts `session_ttl`, so that a call
-    survives a worker that hangs. A method of an entity may take half of it.
-    """
+    """Time for `submit` or another call to reach the disk. A method of an entity may take half of it."""
 
-    session_ttl: float = 5.0
-    """Time for which a worker may hang or block its event loop before others take its work. The work of a
-    worker that died moves at once.
+    session_ttl: float = 300.0
+    """Time for which a living worker may be silent, as when a task holds the GIL, before others take its
+    runs. That is no crash. The runs of a worker that died move at once.
     """
 
     leave_timeout: float = 20.0
     """Time for running tasks to finish at shutdown. gunicorn and Kubernetes kill a process after 30 s."""
 
     cleanup_timeout: float = 10.0
-    """Time in which a cancelled run may still make steps."""
+    """Time for which a cancelled body may run on, apart from the tasks that it calls to clean up."""
 
     bodies_max: int = 100
-    """Runs that execute at once in one worker. A run that sleeps or waits for a signal does not count.
+    """Runs that one worker starts at once, and as many again of those that workflows have submitted.
 
-    After such a wait, a run continues at once, because it may hold a lock. Its next call of a task waits
-    for a slot, but one call of each task may execute beyond this limit. Runs that wait for locks
-    give up their slots if no slot becomes free for a while.
+    A run that sleeps or waits does not count. It continues without a slot, because it may hold a lock.
     """
 
     weight: int = 1
@@ -73,31 +71,31 @@ class AppConfig:
     threads_max: int = 16
     """Calls of blocking tasks that execute at once in one worker."""
 
-    waiting_max: int = 100_000
-    """Unfinished runs of one queue, or of one task in one worker. Beyond it `submit` waits, then raises."""
+    waiting_max: int | None = None
+    """Unfinished runs of one task beyond which `submit` raises `OverloadedError`. Each submit counts them."""
 
     crashes_max: int = 3
     """A run fails when its worker has died this often without the run making progress."""
 
-    payload_bytes_max: int = 2 * MIB
-    """Size of the arguments of a call, a result, a signal or the state of an entity.
+    payload_bytes_max: int = 16 * MIB
+    """Size of the arguments of a run, a result, a signal or the state of an entity."""
 
-    A worker starts only if this is at least 128 KiB below the `limits.frame_bytes_max` of its network.
-    """
+    steps_max: int = 500_000
+    """Steps of one run. `restart` begins a new count, and a `map` is one step."""
 
-    steps_max: int = 10_000
-    """Steps of one run. `restart` begins a new count."""
-
-    run_bytes_max: int = 8 * MIB
+    run_bytes_max: int = 256 * MIB
     """Size of all steps of one run. Its unread signals may take as much again."""
 
-    raft_bytes_max: int = 128 * MIB
-    """Size of all records in a Raft group above which new work is rejected. Voters keep them in memory."""
+    raft_bytes_max: int | None = None
+    """Size of the database in a Raft group above which new work is rejected."""
 
-    keep_finished: float = 90.0
-    """Time for which a finished run without a key is remembered. It outlasts every retry of `submit`."""
+    history_bytes_max: int = 1024 * MIB
+    """Size of the finished runs above which the oldest go early. Failed ones stay, and keys stay for a day."""
 
-    keep_keyed: float = DAY
+    keep_finished: float = 7 * DAY
+    """Time for which a finished run without a key is remembered."""
+
+    keep_keyed: float = 7 * DAY
     """Time for which a key is remembered after its run or its call of an entity has finished."""
 
     keep_failed: float = 7 * DAY
@@ -105,32 +103,55 @@ class AppConfig:
 
     def __post_init__(self) -> None:
         require_numbers(self)
-        require_at_most(self, payload_bytes_max=32 * MIB, operation_timeout=3600, weight=WEIGHT_MAX)
+        require_at_most(
+            self,
+            payload_bytes_max=32 * MIB,
+            operation_timeout=3600,
+            weight=WEIGHT_MAX,
+            steps_max=STEPS_MAX,
+        )
         check_labels("worker_name", () if self.worker_name is None else [self.worker_name])
         object.__setattr__(self, "tags", check_labels("tags", self.tags))
         object.__setattr__(self, "resources", check_resources(self.resources))
-        least = AGE_MAX + 2 * self.operation_timeout
+        least = self.keep_receipts
         rule = f"must be at least {least:g} s, or a delayed retry of a call could take effect twice"
         for name in ("keep_finished", "keep_keyed", "keep_failed"):
             require(getattr(self, name) >= least, name, getattr(self, name), rule)
 
-    def grace(self, *, is_keyed: bool) -> float:
-        """Return the seconds for which a new owner keeps a result, even if its own clock finds it expired.
-
-        A caller may still be retrying, and the previous owner's clock may have been behind. After a long
-        outage, a step may also be about to repeat its keyed call.
-        """
-        return self.keep_finished if is_keyed else 2 * self.operation_timeout
-
     @property
-    def reservation_lease(self) -> float:
-        """Seconds without a message after which a worker and an owner both give up a placed run."""
-        return 1.5 * self.session_ttl
+    def keep_receipts(self) -> float:
+        """Seconds within which the library may repeat a call."""
+        return AGE_MAX + 2 * self.operation_timeout
 
-    @property
-    def reservation_hold(self) -> float:
-        """Seconds between two requests for a placed run. The rest of the lease allows for a pause."""
-        return self.reservation_lease / HOLDS_PER_LEASE
+
+def check_name(what: str, name: object, *, length_max: int = NAME_LENGTH_MAX) -> str:
+    """Return `name`, or raise `ConfigError` unless it is printable text of a permitted length."""
+    if not isinstance(name, str):
+        raise ConfigError(f"{what}={name!r:.300}: must be a str")
+    if not (0 < len(name) <= length_max and name.isprintable()):
+        raise ConfigError(f"{what}={name!r:.300}: must be 1 to {length_max} printable characters")
+    return name
+
+
+def check_run_id(run_id: object) -> str:
+    """Return `run_id`, or raise `ConfigError` if no run can have it."""
+    return check_name("run_id", run_id, length_max=4 * NAME_LENGTH_MAX)
+
+
+def instant(name: str, when: datetime | float) -> float:
+    """Return the seconds since the Unix epoch, or raise `ConfigError` unless `when` is an instant."""
+    if isinstance(when, datetime):
+        rule = "has no time zone; write datetime(…, tzinfo=ZoneInfo('Europe/Berlin')), or `.astimezone()`"
+        require(when.utcoffset() is not None, name, when, rule)
+        return when.timestamp()
+    is_number = type(when) in (int, float) and math.isfinite(when)
+    require(
+        is_number,
+        name,
+        when,
+        "must be a datetime with a time zone, or seconds since the Unix epoch",
+    )
+    return float(when)
 
 
 def seconds(name: str, duration: Duration) -> float:
@@ -139,11 +160,6 @@ def seconds(name: str, duration: Duration) -> float:
     Raises:
         ConfigError: the duration is not understood or not finite. The message begins with `name`.
     """
-    if isinstance(cast(object, duration), datetime):  # cast: a caller without type checks
-        raise ConfigError(
-            f"{name}={duration}: must be a duration; write `when - datetime.now(when.tzinfo)`, or"
-            " `when - await now()` in a workflow"
-        )
     if isinstance(duration, timedelta):
         duration = duration.total_seconds()
     if isinstance(duration, (int, float)) and -math.inf < duration <= 0:

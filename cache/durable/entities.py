@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import builtins
 import functools
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Generic, TypeVar, cast
 
-from cache.durable.caller import Caller, check_may_await_run, turn_error
+from cache.codec import decode_value
 from cache.durable.catalog import EntitySpec
-from cache.durable.frames import CURRENT, Turn
-from cache.durable.messages import CallEntity
-from cache.durable.owner.branch import Branch, decode_result
-from cache.durable.records import StepKind
-from cache.durable.tasks import NAME_LENGTH_MAX, Task, check_name
-from cache.durable.values import digest_of
-from cache.errors import ConfigError
+from cache.durable.config import NAME_LENGTH_MAX, check_name
+from cache.durable.data.queries import FindEntities
+from cache.durable.data.rows import StepKind, Why
+from cache.durable.errors import KeyConflictError
+from cache.durable.frames import CURRENT, Turn, check_may_await_run, turn_error
+from cache.durable.runs import PAGE_MAX
+from cache.durable.session import Session
+from cache.durable.tasks import Task
+from cache.durable.turns import Call, take_turn
+from cache.durable.values import Failure, digest_of
+from cache.durable.worker.branch import Branch, Decode, current_branch, decode_result
+from cache.durable.worker.step import Step
+from cache.errors import ConfigError, require
+from cache.retries import FOREGROUND
 
 # Any: the arguments and results of the application's methods, in this whole module.
 
@@ -34,7 +42,7 @@ class Entity:
 
     Consistency: linearizable. The library's own retries take effect once.
     An ack means: the new state is as durable as a submitted call of a `Task`.
-    Under pause: a paused worker stores nothing and serves no call after another one has taken over.
+    Under pause: a paused caller loses the lock, and stores nothing after another turn has begun.
     Tested by: `tests/unit/durable/test_entities.py`, `tests/integration/durable`.
     """
 
@@ -64,32 +72,50 @@ class Entities(Generic[E]):
     def __init__(
         self,
         spec: EntitySpec,
-        caller: Caller,
+        session: Session,
         tasks: Mapping[str, Task[..., Any]],
         key: str | None = None,
     ) -> None:
         self._spec = spec
-        self._caller = caller
+        self._session = session
         self._tasks = tasks
         self._key = key
 
     def __repr__(self) -> str:
-        return f"<Entities {self._spec.kind.__name__}>"
+        return f"<Entities {self._spec.name}>"
 
     def __getitem__(self, entity_id: str | int) -> E:
-        own = check_name("id", str(entity_id) if type(entity_id) is int else entity_id)
-        methods = self._spec.methods
-        return cast(E, _Reference(own, self._spec.kind.__name__, methods, self._call))
+        return cast(
+            E, _Reference(_id_of(entity_id), self._spec.name, self._spec.methods, self._call)
+        )
+
+    async def list(self, limit: int = 100, *, after: str = "") -> builtins.list[str]:
+        """Return the ids of the stored entities in order. For the next page, pass the last one as `after`."""
+        require(
+            type(limit) is int and 0 < limit <= PAGE_MAX, "limit", limit, f"must be 1 to {PAGE_MAX}"
+        )
+        prefix = f"{self._spec.name}/"
+        async with self._session.visit() as client:
+            names = await client.call(
+                FindEntities(prefix, prefix + (after and _id_of(after)), limit)
+            )
+        return [name.removeprefix(prefix) for name in names]
+
+    async def delete(self, entity_id: str | int) -> bool:
+        """Remove the state of an entity, as a turn; return False if it had none. It has its defaults then."""
+        return bool(
+            await self._turn(f"{self._spec.name}/{_id_of(entity_id)}", None, b"", decode_value)
+        )
 
     def options(self, *, key: str) -> Entities[E]:
         """Return these entities with a key for one call. A repetition of that call gets the first result.
 
         A call that raised has changed nothing, so its repetition runs again.
         """
-        return Entities(self._spec, self._caller, self._tasks, check_name("key", key))
+        return Entities(self._spec, self._session, self._tasks, check_name("key", key))
 
     async def _call(self, entity_id: str, method: str, /, *args: object, **kwargs: object) -> Any:
-        target = f"{self._spec.kind.__name__}/{entity_id}"
+        target = f"{self._spec.name}/{entity_id}"
         if (marked := self._tasks.get(method)) is not None:
             if isinstance(frame := CURRENT.get(), Turn):  # Before the submit joins its write.
                 raise turn_error(frame, f"{target}.{method}")
@@ -98,22 +124,52 @@ class Entities(Generic[E]):
             check_may_await_run()
             key = self._key and _run_key(target, self._key)
             return await (await marked.options(key=key).submit(entity_id, *args, **kwargs)).result()
-        signature, key = self._spec.methods[method], self._key
-        arguments = signature.encode((None, *args), kwargs, self._caller.config.payload_bytes_max)
+        signature = self._spec.methods[method]
+        arguments = signature.encode((None, *args), kwargs, self._session.config.payload_bytes_max)
+        return await self._turn(target, method, arguments, signature.result.decode)
 
-        def make(operation: str, is_keyed: bool) -> CallEntity:
-            has_key = key is not None
-            return CallEntity(
-                target, key or operation, is_keyed or has_key, method, arguments, has_key
+    async def _turn(self, target: str, method: str | None, arguments: bytes, decode: Decode) -> Any:
+        session, key, name = self._session, self._key, f"{target}.{method or 'delete'}"
+
+        def call(operation: str, keep: float) -> Call:
+            keep = keep if key is None else session.config.keep_keyed
+            return Call(
+                self._spec, target, method, arguments, key or operation, key is not None, keep
             )
 
-        name, digest = f"{target}.{method}", digest_of(arguments, key)
-        decode = functools.partial(decode_result, signature.result.decode, name)
-        return (await self._caller.request(StepKind.TURN, name, digest, make, decode))[0]
+        if (branch := current_branch(name)) is None:
+            client, config = session.running(), session.config
+            own = call(client.new_id(), config.keep_receipts)
+            outcome = await take_turn(session, own, client.call, config.operation_timeout)
+            if isinstance(outcome, Failure):
+                raise outcome.rebuild()
+            return decode(outcome)
+
+        async def park(pause: float) -> None:
+            await branch.execution.pause(
+                Why.RETRY, branch.execution.client.clock.wall() + 10 * pause
+            )
+
+        async def work(step: Step) -> bytes | Failure | None:
+            """Repeat the turn until it has an outcome. An outage is not one to record."""
+            turn = functools.partial(
+                take_turn, session, call(branch.operation(), 0.0), step.perform, None
+            )
+            try:
+                return await FOREGROUND.run(turn, sleep=park)
+            except KeyConflictError as error:
+                return Failure.of(error)
+
+        decode = functools.partial(decode_result, decode, name)
+        return await branch.step(StepKind.TURN, name, digest_of(arguments, key), work, decode)
+
+
+def _id_of(entity_id: str | int) -> str:
+    return check_name("id", str(entity_id) if type(entity_id) is int else entity_id)
 
 
 class _Reference:
-    """Stands in for an entity. Its methods send their calls to the entity's owner."""
+    """Stands in for an entity. Each call of a method is a turn."""
 
     __slots__ = ("_call", "_kind", "_methods", "id")
 

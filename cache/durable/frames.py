@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+import functools
+import inspect
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final, Protocol, TypeVar, cast
 
-from cache.durable.messages import Submit
+from cache.durable.data.requests import Submit
+from cache.durable.data.rows import Reported
+from cache.durable.errors import UsageError
+
+# Any: the results of the application's functions, in this whole module.
+
+C = TypeVar("C", bound=Coroutine[Any, Any, Any])
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Reporter(Protocol):
+    """Takes the progress of a run, from any thread."""
+
+    progress: Reported | None
 
 
 @dataclass(slots=True)
@@ -18,6 +34,27 @@ class Frame:
     call_id: str
     token: int
     version: int
+    reporter: Reporter | None = None
+    calls: dict[Coroutine[Any, Any, Any], str] = field(default_factory=dict)
+    """The coroutines of tasks that this code has made, each with its text. They may not have begun."""
+
+    async def require_awaited(self, name: str) -> None:
+        """Raise `UsageError` if the code of the task `name` has made a call without awaiting it."""
+        if self.calls and self._forget_begun():
+            await asyncio.sleep(0)  # A call in `create_task` begins now.
+        if self.calls and self._forget_begun():
+            text = next(iter(self.calls.values()))
+            for call in self.calls:
+                call.close()
+            raise UsageError(
+                f"{name} has called {text}(…) without awaiting it, so nothing happened; write `await"
+                f" {text}(…)`, or in code without async `jobs.submit({text.partition('.')[0]}, …)`"
+            )
+
+    def _forget_begun(self) -> int:
+        for call in [one for one in self.calls if inspect.getcoroutinestate(one) != "CORO_CREATED"]:
+            del self.calls[call]
+        return len(self.calls)
 
 
 @dataclass(slots=True)
@@ -29,7 +66,7 @@ class Stepless(Frame):
 class Turn(Frame):
     """A call of an entity's method."""
 
-    entity: str
+    entity: str = ""
     submits: list[Submit] = field(default_factory=list)
     """Runs to be recorded together with the entity's new state."""
     has_ended: bool = False
@@ -39,6 +76,37 @@ CURRENT: Final[ContextVar[Frame | None]] = ContextVar("cache.durable", default=N
 
 _PLAIN_CALLER: Final[ContextVar[Frame | None]] = ContextVar("cache.durable.plain", default=None)
 """The frame that is calling a task as a plain function."""
+
+
+def must_await(call: C, text: str) -> C:
+    """Return a coroutine. The current attempt fails if it ends without having awaited that."""
+    if (frame := CURRENT.get()) is not None:
+        if (count := len(frame.calls)) >= 64 and not count & (count - 1):
+            frame._forget_begun()
+        frame.calls[call] = text
+    return call
+
+
+class _Awaited:
+    """An async method of a task, whose calls inside a run go through `must_await`."""
+
+    def __init__(self, method: Any) -> None:
+        self._method = method
+
+    def __get__(self, task: Any, owner: type) -> Any:
+        bound = self._method.__get__(task, owner)
+        if task is None or CURRENT.get() is None:
+            return bound  # Frameworks must see an async function.
+        return functools.partial(_call_awaited, bound, f"{task.name}.{bound.__name__}")
+
+
+def _call_awaited(method: Any, text: str, /, *args: object, **kwargs: object) -> Any:
+    return must_await(method(*args, **kwargs), text)
+
+
+def awaited(method: F) -> F:
+    """Mark an async method of a task whose call must not be forgotten."""
+    return cast(F, _Awaited(method))
 
 
 @contextmanager
@@ -57,3 +125,20 @@ def own_call_id() -> str | None:
     """Return the id of the current call, or None if it has none."""
     frame = CURRENT.get()
     return None if frame is None or frame is _PLAIN_CALLER.get() else frame.call_id
+
+
+def turn_error(turn: Turn, name: str) -> UsageError:
+    """Return the error for a call that a plain method of an entity must not make."""
+    return UsageError(
+        f"a plain method of {turn.entity} cannot await {name}, because it holds the entity's lock;"
+        " mark the method with @task, or submit a task from it"
+    )
+
+
+def check_may_await_run() -> None:
+    """Raise in a task that makes no steps, because such tasks could hold all slots while they wait."""
+    if isinstance(CURRENT.get(), Stepless):
+        raise UsageError(
+            "a blocking task cannot wait for a run, which may need its thread or its slot, and neither can"
+            " one with on=; call the other task as a function, or wait in a task with async def"
+        )

@@ -1,230 +1,127 @@
-"""Describes stored work for operators. A status shows errors, but no arguments, results or state."""
+"""`Report`: a copy of the stored work in memory. `App.runs` searches any number of runs instead."""
 
 from __future__ import annotations
 
-import math
-from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Final
-from zoneinfo import ZoneInfo
+from dataclasses import dataclass, field
+from typing import Final, Self
 
-from msgspec.structs import astuple
-
-from cache.durable.catalog import Schedule
-from cache.durable.records import (
-    RunParts,
-    RunRecord,
-    RunState,
-    ShardRecords,
-    StepKind,
-    StepRecord,
-    Why,
+from cache.durable.client import Client
+from cache.durable.data.queries import CountRuns, FindEntities, FindRuns, ReadDuties, ReadSteps
+from cache.durable.data.rows import RunState, shard_of
+from cache.durable.errors import TooLargeError
+from cache.durable.runs import PAGE_MAX, pages_of
+from cache.durable.schedules import describe_schedules
+from cache.durable.statuses import (
+    RunStatus,
+    ScheduleStatus,
+    SingletonStatus,
+    StepStatus,
+    statuses_of,
+    timeline_of,
 )
-from cache.durable.store import shard_of
 
-WAITS: Final = {
-    Why.QUEUE: "for a free slot",
-    Why.DELAY: "for a set time",
-    Why.SLEEP: "for a set time",
-    Why.SIGNAL: "for a signal",
-    Why.RETRY: "for the next try",
-    Why.RUN: "for another run",
-    Why.CODE: "for a worker that knows the task and its version",
-    Why.WORKER: "for a free slot in a worker that on= selects",
-}
-"""Each reason, as the end of the sentence "The run waits …"."""
+ROWS_MAX: Final = 10_000
+"""The runs of each state, and the entities, that a report has."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunStatus:
-    """The state of one run. Instants are seconds since the Unix epoch."""
-
-    id: str
-    task: str
-    state: RunState
-    why: Why | None
-    """The reason for which a waiting run waits."""
-    until: float | None
-    """The instant at which a waiting run continues by itself, if there is one."""
-    signals: tuple[str, ...]
-    """The names of the signals for which it waits."""
-    failures: int
-    """Number of failed attempts."""
-    error: str | None
-    """The exception of the last failed attempt, or the difference that a changed run has found."""
-    code: int | None
-    """A hash of the task's source at the last failed attempt. `Task.code` has the current one."""
-    member: str | None
-    """The worker that executed it last. The name begins with its process id, or on Raft its node's id."""
-    submitted: float
-    ended: float | None
-
-
-@dataclass(frozen=True, slots=True)
-class AttemptStatus:
-    """One try of a step."""
-
-    started: float
-    ended: float
-    member: str
-    error: str | None
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepStatus:
-    """One line in the timeline of a run."""
-
-    place: str
-    kind: StepKind
-    name: str
-    state: RunState
-    until: float | None
-    attempts: tuple[AttemptStatus, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScheduleStatus:
-    """The progress of one cron schedule."""
-
-    name: str
-    when: str
-    zone: str
-    next: float | None
-    """The first tick that has not been submitted. It lies in the past if no worker runs.
-
-    It is None if the code of the schedule's worker no longer declares it.
-    """
-    last: RunStatus | None
-    missed: int
-    """Number of ticks that the last one replaced."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SingletonStatus:
-    """The latest start of one singleton."""
-
-    name: str
-    member: str
-    since: float
-    error: str | None
-    """The exception that ended its previous call."""
-
-
-def status_of(record: RunRecord, now: float) -> RunStatus:
-    """Describe a run at the wall time `now`."""
-    is_waiting = record.state is RunState.WAITING
-    is_due = record.due <= now and record.why not in (Why.CODE, Why.RUN, Why.WORKER)
-    failure = (
-        None if record.failure is None or record.state is RunState.DONE else str(record.failure)
-    )
-    return RunStatus(
-        id=record.id,
-        task=record.task,
-        state=record.state,
-        why=(Why.QUEUE if is_due else record.why) if is_waiting else None,
-        until=record.due if is_waiting and now < record.due < math.inf else None,
-        signals=record.signals if is_waiting else (),
-        failures=record.failures,
-        error=record.difference if record.state is RunState.CHANGED else failure,
-        code=record.code or None,
-        member=record.member or None,
-        submitted=record.submitted,
-        ended=record.ended,
-    )
-
-
+@dataclass(eq=False, repr=False)
 class Report:
-    """All stored work of an application at one instant. `App.report` creates it."""
+    """The stored work of an application, read in pages. `App.report` creates it.
 
-    def __init__(self, shards: Iterable[ShardRecords], now: float) -> None:
-        self._shards = list(shards)
-        self.now = now
-        """The wall time at which the work was read."""
-        self.is_abandoned = False
-        """True if no worker lived, so that nothing ran. Only `cache dashboard` finds that out."""
-        self.unreadable = [text for shard in self._shards for text in shard.unreadable]
-        """Describes each record that cannot be decoded. The report lacks it, and its shard is not served."""
-        self.stored: dict[str, RunParts] = {
-            run_id: run for shard in self._shards for run_id, run in shard.runs.items()
-        }
-        """The records of the runs by id, with arguments and results. Their format is not part of the API."""
+    It has all counts, and the latest 10,000 runs of each state. A method that would need others raises
+    `TooLargeError`, and names the query to use.
+    """
+
+    now: float
+    """The wall time at which the work was read."""
+    _counts: dict[str, dict[str, int]]
+    _schedules: list[ScheduleStatus]
+    _singletons: list[SingletonStatus]
+    _entities: list[str]
+    _runs: dict[str, RunStatus] = field(default_factory=dict)
+    _steps: dict[str, list[StepStatus]] = field(default_factory=dict)
+    _cut: set[str] = field(default_factory=set)
+    """The states of which it lacks runs."""
+
+    @classmethod
+    async def read(cls, client: Client) -> Self:
+        """Read a report through a client."""
+        duties = await client.call(ReadDuties())
+        report = cls(
+            client.clock.wall(),
+            await client.call(CountRuns()),
+            await describe_schedules(client, duties.schedules),
+            [
+                SingletonStatus(name=a, member=b, since=c, error=d)
+                for a, b, c, d in duties.singletons
+            ],
+            await client.call(FindEntities("", "", ROWS_MAX + 1)),
+        )
+        for (
+            state
+        ) in RunState:  # In the order of a run's life, so that none slips between two states.
+            await report._read_runs(client, state)
+        return report
+
+    async def _read_runs(self, client: Client, state: RunState) -> None:
+        count = 0
+        async for page in pages_of(client, FindRuns(PAGE_MAX, state=state)):
+            if count >= ROWS_MAX:
+                return self._cut.add(state)
+            count += len(page.runs)
+            self._runs.update({status.id: status for status in statuses_of(page)})
+            if runs := [run for run in page.runs if run.details.has_steps]:
+                steps = await client.call(ReadSteps([run.seq for run in runs]))
+                self._steps.update(
+                    {run.id: timeline_of(one) for run, one in zip(runs, steps, strict=True)}
+                )
+        return None
 
     def runs(self, *, state: str | None = None, task: str | None = None) -> list[RunStatus]:
         """Return the runs in the order of their submission; only those of a state or task, if given."""
-        records = [
-            run.record
-            for run in self.stored.values()
-            if state in (None, run.record.state) and task in (None, run.record.task)
+        found = [
+            run
+            for run in self._runs.values()
+            if state in (None, run.state) and task in (None, run.task)
         ]
-        records.sort(key=lambda record: (record.submitted, record.sequence))
-        return [status_of(record, self.now) for record in records]
+        counts = [one for name, one in self._counts.items() if task in (None, name)]
+        for cut in self._cut & {state} if state else self._cut:
+            if sum(one.get(cut, 0) for one in counts) > sum(run.state == cut for run in found):
+                raise _too_many(f"{cut} runs", "app.runs(…)")
+        return sorted(found, key=lambda run: run.number)
 
     def counts(self) -> dict[str, dict[str, int]]:
         """Return the number of runs by task and state."""
-        counts: dict[str, Counter[str]] = {}
-        for run in self.stored.values():
-            counts.setdefault(run.record.task, Counter())[run.record.state.value] += 1
-        return {name: dict(counts[name]) for name in sorted(counts)}
+        return self._counts
 
     def run(self, run_id: str) -> RunStatus | None:
         """Return one run, or None if it is not remembered."""
-        run = self.stored.get(run_id)
-        return None if run is None else status_of(run.record, self.now)
+        if self._cut and run_id not in self._runs:
+            raise _too_many("runs of a state", "app.run(id)")
+        return self._runs.get(run_id)
 
     def steps(self, run_id: str) -> list[StepStatus]:
         """Return the recorded steps of a run in order. A call appears at its first inner step or outcome."""
-        steps = self.stored[run_id].steps if run_id in self.stored else {}
-        places = sorted(steps, key=lambda place: [int(number) for number in place.split("/")])
-        return [_step_status(place, steps[place]) for place in places]
+        return self._steps.get(run_id, []) if self.run(run_id) else []
 
     def traceback(self, run_id: str) -> str:
         """Return the traceback of a run's last failed attempt; empty if there is none."""
-        failure = self.stored[run_id].record.failure if run_id in self.stored else None
-        return "" if failure is None else f"{failure.trace}{failure}"
+        return (run.traceback or "") if (run := self.run(run_id)) else ""
 
     def entities(self) -> dict[str, int]:
-        """Return the shard of each stored entity, by a name such as "Account/ada". See `App.owners`."""
-        names = sorted(name for shard in self._shards for name in shard.entities)
-        return {name: shard_of(name) for name in names}
+        """Return the shard of each stored entity, by a name such as "Account/ada"."""
+        if len(self._entities) > ROWS_MAX:
+            raise _too_many("entities", "entities.list()")
+        return {name: shard_of(name) for name in self._entities}
 
     def schedules(self) -> list[ScheduleStatus]:
-        """Return the cron schedules that a worker has ever started, by name."""
-        found = []
-        for name, one in sorted(item for shard in self._shards for item in shard.schedules.items()):
-            due = next(Schedule(one.when, ZoneInfo(one.zone)).after(one.last), None)
-            found.append(
-                ScheduleStatus(
-                    name=name,
-                    when=one.when,
-                    zone=one.zone,
-                    next=None if due is None or not one.is_declared else due.timestamp(),
-                    last=self.run(one.run),
-                    missed=one.missed,
-                )
-            )
-        return found
+        """Return the cron schedules by name."""
+        return self._schedules
 
     def singletons(self) -> list[SingletonStatus]:
         """Return the singletons that their latest workers have started, by name."""
-        return [
-            SingletonStatus(name=name, member=one.member, since=one.since, error=one.error)
-            for name, one in sorted(
-                item for shard in self._shards for item in shard.singletons.items()
-            )
-        ]
+        return self._singletons
 
 
-def _step_status(place: str, step: StepRecord) -> StepStatus:
-    state = RunState.WAITING
-    if step.has_ended:
-        state = RunState.DONE if step.failure is None else RunState.FAILED
-    until = None if step.has_ended or step.until == math.inf else step.until
-    return StepStatus(
-        place=place,
-        kind=step.kind,
-        name=step.name,
-        state=state,
-        until=until,
-        attempts=tuple(AttemptStatus(*astuple(one)) for one in step.attempts),
-    )
+def _too_many(what: str, query: str) -> TooLargeError:
+    return TooLargeError(f"a report has only {ROWS_MAX:,} {what}, and there are more; use {query}")

@@ -9,20 +9,20 @@ import enum
 import math
 from collections.abc import Coroutine
 from datetime import UTC, datetime
+from numbers import Real
 from typing import Any, Final, NoReturn, TypeVar, overload
 
 from cache.codec import decode_value, encode_value
-from cache.durable.caller import turn_error
-from cache.durable.config import Duration, seconds
+from cache.durable.config import Duration, check_name, instant, seconds
+from cache.durable.data.rows import Reported, StepKind, Why
 from cache.durable.entities import TASK_MARK
 from cache.durable.errors import TooLargeError, UsageError
-from cache.durable.frames import CURRENT, Frame, Turn, own_call_id
-from cache.durable.owner.branch import Branch, Step, decode_result
-from cache.durable.owner.execution import Restarted
-from cache.durable.records import StepKind, Why
-from cache.durable.tasks import check_name
-from cache.durable.values import Failure
-from cache.errors import CodecError
+from cache.durable.frames import CURRENT, Frame, own_call_id
+from cache.durable.values import Failure, message_of
+from cache.durable.worker.branch import decode_result, require_branch
+from cache.durable.worker.execution import Restarted, Wait
+from cache.durable.worker.step import Step
+from cache.errors import CodecError, require
 from cache.value_types import ValueType
 
 # Any: values of the application, in this whole module.
@@ -74,19 +74,37 @@ async def now() -> datetime:
         return encode_value(datetime.fromtimestamp(step.started, UTC))
 
     recorded = decode_value(
-        await _require_branch("now", "datetime.now").step(StepKind.CALL, "now", 0, work)
+        await require_branch("now", "datetime.now").step(StepKind.CALL, "now", 0, work)
     )
     assert isinstance(recorded, datetime)
     return recorded
 
 
-async def sleep(duration: Duration) -> None:
-    """Sleep without holding a slot. The end is recorded, so a restart does not move it."""
-    branch, length = _require_branch("sleep", "asyncio.sleep"), seconds("duration", duration)
+def progress(done: float, total: float | None = None, text: str = "") -> None:
+    """Report how far the current run is, for `RunStatus.progress`. It is no step, and never blocks.
+
+    The latest report is stored four times a second. Outside a run, nothing happens.
+    """
+    for name, value in (("done", done), ("total", total or 0)):
+        require(isinstance(value, Real) and math.isfinite(value), name, value, "must be a number")
+    if (frame := CURRENT.get()) is not None and frame.reporter is not None:
+        whole = None if total is None else float(total)
+        frame.reporter.progress = Reported(float(done), whole, message_of(Exception(text)))
+
+
+async def sleep(duration: Duration | datetime) -> None:
+    """Sleep without holding a slot: for a time, or until a `datetime` with a time zone.
+
+    The end is recorded, so a restart does not move it.
+    """
+    branch = require_branch("sleep", "asyncio.sleep")
+    end = instant("duration", duration) if isinstance(duration, datetime) else None
+    length = 0.0 if isinstance(duration, datetime) else seconds("duration", duration)
 
     async def work(step: Step) -> bytes:
-        latest = await branch.timeout_deadline()
-        await branch.execution.pause(Why.SLEEP, step.deadline(length), latest)
+        await branch.execution.pause(
+            Why.SLEEP, step.deadline(length if end is None else end - step.started)
+        )
         return _NOTHING
 
     await branch.step(StepKind.SLEEP, "sleep", 0, work)
@@ -114,7 +132,7 @@ async def signal(
         CodecError: the value does not fit `kind`. The signal counts as received.
         TooLargeError: the steps would exceed `run_bytes_max`. The signal stays unread, also after `restart`.
     """
-    branch, value_type = _require_branch("signal", "an argument"), ValueType(kind)
+    branch, value_type = require_branch("signal", "an argument"), ValueType(kind)
     length = math.inf if timeout is None else seconds("timeout", timeout)
     label = f"signal {check_name('name', name)}"
 
@@ -122,13 +140,19 @@ async def signal(
         return TimeoutError(f"no signal {name} arrived within {length:g} s")
 
     async def work(step: Step) -> bytes | Failure:
-        latest = await branch.timeout_deadline()
+        execution, until = branch.execution, step.deadline(length)
+        # A replay may find a late signal. An arrival in the future means that the clock was set back.
+        if (
+            not await execution.wait_for_mail(Wait(Why.SIGNAL, until, name), name)
+            or until < execution.mail.oldest(name).arrived <= step.started
+        ):
+            return Failure.of(late()) if default is _MISSING else _NOTHING
+        execution.check()
         try:
-            value = await branch.execution.receive(name, step.deadline(length), latest)
+            step.check_fits(len(execution.mail.oldest(name).value))
         except TooLargeError as error:
             return Failure.of(error)
-        if value is None:
-            return Failure.of(late()) if default is _MISSING else _NOTHING
+        value = step.receive(name)
         try:
             value_type.decode(value)
         except CodecError as error:
@@ -159,7 +183,7 @@ async def gather(*coroutines: Coroutine[Any, Any, T]) -> list[T]:
             raise UsageError(
                 "gather takes coroutines: write gather(*(pack(item) for item in items))"
             )
-        return await _require_branch("gather", "asyncio.gather").gather(coroutines)
+        return await require_branch("gather", "asyncio.gather").gather(coroutines)
     finally:
         for coroutine in coroutines:  # Those that never began would warn.
             if isinstance(coroutine, Coroutine):
@@ -172,17 +196,17 @@ async def restart(*args: object, **kwargs: object) -> NoReturn:
     The run keeps its id and its unread signals, and takes the current `version`. Use this in a run that would
     exceed `steps_max`: `return await restart(state)`. A method of an entity keeps its `self`.
     """
-    branch = _require_branch("restart", "a loop")
+    branch = require_branch("restart", "a loop")
     if not branch.is_root:
         raise UsageError(
             "restart ends a whole run; call it in the submitted task, not in a step or branch"
         )
     execution = branch.execution
     execution.check()
-    limit = execution.workplace.config.payload_bytes_max
+    limit = execution.config.payload_bytes_max
     signature = execution.spec.signature
     if hasattr(execution.spec.function, TASK_MARK):  # The first stored argument is the entity's id.
-        (entity_id, *_), _ = signature.decode(execution.run.arguments)
+        (entity_id, *_), _ = signature.decode(execution.arguments)
         args = (entity_id, *args)
     branch.stop(Restarted(signature.encode(args, kwargs, limit)))
 
@@ -190,16 +214,4 @@ async def restart(*args: object, **kwargs: object) -> NoReturn:
 def _frame(name: str) -> Frame:
     if (frame := CURRENT.get()) is None:
         raise UsageError(f"{name}() works only inside a run; submit the task instead of calling it")
-    return frame
-
-
-def _require_branch(name: str, otherwise: str) -> Branch:
-    frame = CURRENT.get()
-    if isinstance(frame, Turn):
-        raise turn_error(frame, name)
-    if not isinstance(frame, Branch):
-        raise UsageError(
-            f"{name} is a step, and works only in an async task without on= that was submitted; submit the"
-            f" task instead of calling it, or use {otherwise}"
-        )
     return frame

@@ -9,14 +9,15 @@ from contextvars import Context
 from typing import Any, Generic, ParamSpec, Self, TypeVar
 
 from cache.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
-from cache.cluster.opened import ClusterCache
 from cache.durable.app import App
 from cache.durable.config import Duration, seconds
+from cache.durable.databases.memory import InMemory
 from cache.durable.ending import close_at_sigterm, is_child, is_pool_child
 from cache.durable.errors import UsageError
-from cache.durable.locations import InMemory, OnCluster
-from cache.durable.reports import RunStatus
-from cache.durable.tasks import BaseTask, Run
+from cache.durable.frames import CURRENT, Stepless
+from cache.durable.runs import Run
+from cache.durable.statuses import RunStatus
+from cache.durable.tasks import BaseTask
 from cache.errors import ClosedError, WrongLoopError
 from cache.forks import watch
 from cache.threads import late_lock
@@ -91,8 +92,6 @@ class SyncApp:
         thread = loop_thread()
         if thread.has_exited:
             raise ClosedError("this process is exiting")
-        location = self.app._location
-        lender = location.source if isinstance(location, OnCluster) else None
         loop = thread.loop()
         is_worker = self._is_worker and not (thread.is_ending or IS_INSPECTED.get())
         is_worker = is_worker and (is_requested or not self._only_submits())
@@ -100,16 +99,11 @@ class SyncApp:
             close_at_sigterm()
         try:
             wait_for(Context().run(submit, loop, self.app.start, worker=is_worker))
-        except BaseException:  # After Ctrl-C, the exit must wait for a member that drains.
-            for cache in (lender, isinstance(location, OnCluster) and location.own_cache):
-                if isinstance(cache, ClusterCache) and cache.loop is loop:
-                    thread.adopt(cache)
-            raise
-        if isinstance(lender, ClusterCache) and lender.loop is loop:
-            thread.adopt(lender)  # If the app has opened it, nothing else closes it.
-            thread.adopt_worker(self.app)  # The app must close before its member.
-        else:
-            (thread.adopt_worker if is_worker else thread.adopt)(self.app)
+        finally:  # Even after Ctrl-C, the exit must wait for a member that drains.
+            caches = [one for one in self.app._session.location.caches() if one.loop is loop]
+            for cache in caches:
+                thread.adopt(cache)
+        (thread.adopt_worker if is_worker or caches else thread.adopt)(self.app)
         return loop
 
     def _only_submits(self) -> bool:
@@ -117,7 +111,7 @@ class SyncApp:
         if self.app._inherited is not None:
             return is_child()
         # No other process could execute the runs in this one's memory.
-        return is_pool_child() and not isinstance(self.app._location, InMemory)
+        return is_pool_child() and not isinstance(self.app._session.location, InMemory)
 
     def call(
         self, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs
@@ -138,11 +132,23 @@ class SyncApp:
                 "submit takes a function that is declared with @app.task; for a method of an entity,"
                 " write jobs.call(entities[id].method, …)"
             )
-        return SyncRun(self.call(task.submit, *args, **kwargs), self.call)
+        check_may_wait(self._loop())
+        client, frame = self.app._session.client, CURRENT.get()
+        is_plain = frame is None or isinstance(frame, Stepless)
+        if not (is_plain and client is not None and task._session is self.app._session):
+            return SyncRun(self.call(_submit, task, args, kwargs), self.call)
+        submit = task._prepare(client, args, kwargs)
+        if not client.call_blocking(submit):
+            self.call(client.call, submit)
+        return SyncRun(task._handle(submit.id), self.call)
 
     def run(self, run_id: str) -> SyncRun[Any]:
         """Return the handle of a run, see `App.run`."""
         return SyncRun(self.app.run(run_id), self.call)
+
+
+async def _submit(task: BaseTask[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Run[R]:
+    return await task.submit(*args, **kwargs)
 
 
 class SyncRun(Generic[R]):
@@ -162,7 +168,7 @@ class SyncRun(Generic[R]):
 
         async def wait() -> R:
             if limit == 0 and (await self._run.status()).state.has_ended:
-                return await self._run.result()  # `wait_for` would not even call the owner.
+                return await self._run.result()  # `wait_for` would not even begin.
             try:
                 return await asyncio.wait_for(self._run.result(), limit)
             except TimeoutError as error:

@@ -1,4 +1,4 @@
-"""Tasks, which are functions whose calls can be recorded, and the handles of those calls."""
+"""Tasks, which are functions whose calls can be recorded."""
 
 from __future__ import annotations
 
@@ -6,121 +6,49 @@ import asyncio
 import copy
 import functools
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
+from datetime import datetime
 from pickle import PicklingError
-from types import GenericAlias
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 import msgspec
 
-from cache.codec import decode_value
 from cache.coroutines import AsyncCallable
-from cache.durable.caller import Caller, MakeRequest, turn_error
 from cache.durable.catalog import TaskSpec
-from cache.durable.config import Duration, seconds
+from cache.durable.client import Client
+from cache.durable.config import Duration, check_name, check_run_id, instant, seconds
+from cache.durable.data.requests import Submit
+from cache.durable.data.rows import StepKind
 from cache.durable.errors import UsageError
-from cache.durable.frames import CURRENT, Turn, plain_call
-from cache.durable.messages import Cancel, Retry, Send, Submit
-from cache.durable.owner.branch import Branch, decode_result
+from cache.durable.frames import CURRENT, Turn, awaited, must_await, plain_call, turn_error
 from cache.durable.placement import Workers, check_priority
-from cache.durable.records import StepKind
-from cache.durable.reports import RunStatus, status_of
-from cache.durable.values import PLAIN, Codec, digest_of
-from cache.errors import ConfigError, require
+from cache.durable.runs import Run
+from cache.durable.session import Session
+from cache.durable.values import digest_of
+from cache.durable.worker.branch import Branch, decode_result, require_branch
+from cache.durable.worker.children import delegate, map_calls
+from cache.durable.worker.step import Step
+from cache.errors import require
 from cache.threads import running_loop
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-NAME_LENGTH_MAX: Final = 256
-
-
-def check_name(what: str, name: object, *, length_max: int = NAME_LENGTH_MAX) -> str:
-    """Return `name`, or raise `ConfigError` unless it is printable text of a permitted length."""
-    if not isinstance(name, str):
-        raise ConfigError(f"{what}={name!r:.300}: must be a str")
-    if not (0 < len(name) <= length_max and name.isprintable()):
-        raise ConfigError(f"{what}={name!r:.300}: must be 1 to {length_max} printable characters")
-    return name
-
-
-class Run(Generic[R]):
-    """A handle of a recorded call. Any process of the application can get one with `app.run(id)`.
-
-    Each method raises `UnknownRunError` if the run has been removed, see `AppConfig.keep_finished`. Inside
-    another run, `status` raises `UsageError`, and each other method is a step.
-    """
-
-    def __init__(self, caller: Caller, run_id: str, codec: Codec = PLAIN) -> None:
-        self.id = run_id
-        """The run's key, or else a random id. It begins with "queue::" if the task has a queue."""
-        self._caller = caller
-        self._codec = codec
-
-    def __repr__(self) -> str:
-        return f"<Run {self.id}>"
-
-    async def result(self) -> R:
-        """Wait for the end of the run, however long that takes, and return its result.
-
-        Raises:
-            TaskFailedError: its last attempt failed. `__cause__` is that attempt's exception.
-            RunCancelledError: it was cancelled.
-        """
-        decode = functools.partial(decode_result, self._codec.decode, f"run {self.id}")
-        result: R = await self._caller.result(self.id, decode)
-        return result
-
-    async def status(self) -> RunStatus:
-        """Return the current state of the run."""
-        record = await self._caller.record(self.id)
-        return status_of(record, self._caller.running().clock.wall())
-
-    async def send(self, name: str, value: object = None) -> bool:
-        """Store a signal for `signal(name)`; return False if the run is done or cancelled.
-
-        The run receives each signal once, in the order of sending, even if it waits for it later.
-        `value` is plain data, an instance of a dataclass, model or enum, or a list of one such class.
-        """
-        check_name("name", name)
-        limit = self._caller.config.payload_bytes_max
-        kind = GenericAlias(list, type(value[0])) if type(value) is list and value else type(value)
-        encoded = Codec(kind).encode(value, f"signal {name}", limit)
-        return await self._change(
-            f"send {name}", encoded, functools.partial(Send, self.id, name=name, value=encoded)
-        )
-
-    async def cancel(self) -> bool:
-        """Cancel the run; return False if it had ended before.
-
-        A body that has started gets `CancelledError`, and may make steps for `cleanup_timeout`. The thread of
-        a blocking task cannot be stopped, and its result is discarded.
-        """
-        return await self._change("cancel", b"", functools.partial(Cancel, self.id))
-
-    async def retry(self) -> bool:
-        """Continue a failed or changed run, which keeps its successful steps; return False for other runs.
-
-        It also returns False for the failed run of a step with `on=`. Retry that step's workflow instead.
-        """
-        return await self._change("retry", b"", functools.partial(Retry, self.id))
-
-    async def _change(self, name: str, value: bytes, make: MakeRequest) -> bool:
-        result, _ = await self._caller.request(StepKind.CALL, name, digest_of(self.id, value), make)
-        return bool(decode_value(result))
+ITEMS_PER_TURN: Final = 2000
+"""Items of a `map` that are encoded in one turn of the event loop."""
 
 
 class BaseTask(Generic[P, R]):
     """The base class of `Task` and `BlockingTask`, which submits their calls."""
 
-    def __init__(self, spec: TaskSpec, caller: Caller) -> None:
+    def __init__(self, spec: TaskSpec, session: Session) -> None:
         functools.update_wrapper(self, spec.function, updated=())  # type: ignore[arg-type]  # Subclasses are callable.
         self.name = spec.name
         """The name under which runs are stored."""
         self._spec = spec
-        self._caller = caller
+        self._session = session
         self._key: str | None = None
-        self._delay = 0.0
+        self._delay = self._at = 0.0
         self._on: Workers | None = None
         self._priority: int | None = None
 
@@ -157,7 +85,7 @@ class BaseTask(Generic[P, R]):
         self,
         *,
         key: str | None = None,
-        delay: Duration | None = None,
+        delay: Duration | datetime | None = None,
         priority: int | None = None,
         on: Workers | None = None,
     ) -> Self:
@@ -166,15 +94,17 @@ class BaseTask(Generic[P, R]):
         Args:
             key: the id of the run. While a run with this key is remembered, `submit` returns that run.
                 All runs whose ids agree up to the first "::" execute in one worker.
-            delay: the time before the run starts.
+            delay: the time before the run starts, or a `datetime` with a time zone at which it does.
             priority: replaces the task's own priority.
             on: replaces the task's own `on=`, which it must have. It also applies to a call inside a run.
         """
         other = copy.copy(self)
         if key is not None:
             other._key = check_name("key", key)
-        if delay is not None:
-            other._delay = seconds("delay", delay)
+        if isinstance(delay, datetime):
+            other._delay, other._at = 0.0, instant("delay", delay)
+        elif delay is not None:
+            other._delay, other._at = seconds("delay", delay), 0.0
         if priority is not None:
             check_priority(priority)
             other._priority = priority
@@ -185,6 +115,7 @@ class BaseTask(Generic[P, R]):
             other._on = on
         return other
 
+    @awaited
     async def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Run[R]:
         """Record a call, and return when it is on the disk. It then runs at least once, in some worker.
 
@@ -192,71 +123,122 @@ class BaseTask(Generic[P, R]):
             CodecError: an argument cannot be stored; `TooLargeError` if it is too large.
             ConfigError: an annotation names a type that cannot be stored, such as a union of two classes.
             KeyConflictError: the key belongs to a call with other arguments.
-            RejectedError: the call was not stored; `OverloadedError` if too many runs wait.
+            RejectedError: the call was not stored.
+            StorageError: the disk is full or damaged.
             IndeterminateError: the call may be stored. Submit it again with the same key.
         """
-        spec, frame = self._spec, CURRENT.get()
-        codec = spec.signature.result  # It may raise, which must come before the write.
-        arguments = spec.signature.encode(args, kwargs, self._caller.config.payload_bytes_max)
-        make = functools.partial(self._request, arguments)
+        frame = CURRENT.get()
         if isinstance(frame, Turn):
-            run_id = self._submit_in(frame, make(self._caller.new_id(), is_keyed=False))
+            submit = self._prepare(self._session.running(), args, kwargs, entity=frame.entity)
+            if frame.has_ended:
+                raise UsageError(
+                    f"{self.name} was submitted after the turn of {frame.entity} had ended"
+                )
+            frame.submits.append(submit)
+        elif isinstance(frame, Branch):
+            return self._handle(await self._submit_as_step(frame, self._encode(args, kwargs)))
         else:
-            name, digest = f"submit {spec.name}", digest_of(arguments, self._key, spec.queue)
-            run_id = self._id((await self._caller.request(StepKind.CALL, name, digest, make))[1])
-        return Run(self._caller, run_id, codec)
+            client = self._session.running()
+            await client.call(submit := self._prepare(client, args, kwargs))
+        return self._handle(submit.id)
 
+    @awaited
+    async def map(self, items: Iterable[Any], /) -> list[R]:
+        """Call the task once for each item, in runs of their own on all workers; return the results in order.
+
+        It is one step of a workflow, whatever the number of items. All calls run to their end, and then the
+        first one's exception is raised. A retry of the workflow repeats only those that failed.
+        """
+        branch, calls = require_branch("map", "submit for each item"), list[bytes]()
+        self._require_no_options(may_direct=True)
+        for item in items:
+            calls.append(self._encode((item,), {}))
+            if len(calls) % ITEMS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        work = functools.partial(map_calls, functools.partial(self._child, branch), calls)
+
+        def decode_all(encoded: bytes) -> list[R]:
+            results = msgspec.msgpack.decode(encoded, type=list[bytes])
+            return [self._spec.signature.result.decode(one) for one in results]
+
+        name = f"map {self.name}"
+        decode = functools.partial(decode_result, decode_all, name)
+        results: list[R] = await branch.step(StepKind.CALL, name, digest_of(calls), work, decode)
+        return results
+
+    @awaited
     async def step(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function, in a thread if it blocks. Inside a run, the call is retried and recorded."""
         return await self._call(args, kwargs)
 
     def run(self, run_id: str) -> Run[R]:
         """Return the handle of a run of this task. Unlike `App.run`, it rebuilds a result's class."""
-        return Run(self._caller, check_run_id(run_id), self._spec.signature.result)
+        return self._handle(check_run_id(run_id))
 
-    def _request(self, arguments: bytes, operation: str, is_keyed: bool = True) -> Submit:
-        spec, is_keyed = self._spec, is_keyed or self._key is not None
-        return Submit(
-            self._id(operation),
-            spec.name,
-            spec.version,
-            arguments,
-            spec.queue,
-            is_keyed,
-            self._delay,
-            on=self._on,
-            priority=self._priority,
-        )
+    def _handle(self, run_id: str) -> Run[R]:
+        return Run(self._session, run_id, self._spec.signature.result)
 
-    def _id(self, operation: str) -> str:
-        own = self._key or operation
+    def _encode(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
+        signature = self._spec.signature
+        _ = signature.result  # It may raise, which must come before the write.
+        return signature.encode(args, kwargs, self._session.config.payload_bytes_max)
+
+    def _prepare(
+        self, client: Client, args: tuple[object, ...], kwargs: dict[str, object], entity: str = ""
+    ) -> Submit:
+        """Return the operation of a `submit` outside a workflow. Any thread may call this."""
+        own, is_keyed = self._key or client.new_id(), self._key is not None
+        if entity and ":" in own:  # Entity "a" with key ":b" would meet entity "a:" with key "b".
+            raise UsageError(f"key={own!r}: a key in a turn must not contain a colon")
+        run_id = self._id(f"{entity}::{own}" if entity else own)
+        return self._request(run_id, self._encode(args, kwargs), is_keyed=is_keyed, is_child=False)
+
+    def _id(self, own: str) -> str:
         return own if self._spec.queue is None else f"{self._spec.queue}::{own}"
 
-    def _submit_in(self, turn: Turn, submit: Submit) -> str:
-        """Add a run to the write of a turn. Its id puts it into the entity's shard."""
-        if turn.has_ended:
-            raise UsageError(f"{self.name} was submitted after the turn of {turn.entity} had ended")
-        if submit.queue is not None:
-            raise UsageError(
-                f"a plain method of {turn.entity} cannot submit {self.name}, because its queue is stored"
-                " elsewhere; mark the method with @task"
+    def _request(self, run_id: str, arguments: bytes, *, is_keyed: bool, is_child: bool) -> Submit:
+        submit = self._spec.submit(
+            run_id,
+            arguments,
+            is_keyed=is_keyed,
+            is_child=is_child,
+            priority=self._priority,
+            on=self._on,
+        )
+        limit = self._session.config.waiting_max
+        if self._delay or self._at or limit is not None:
+            return msgspec.structs.replace(
+                submit, delay=self._delay, at=self._at, waiting_max=limit
             )
-        if ":" in submit.target:  # Entity "a" with key ":b" would meet entity "a:" with key "b".
-            raise UsageError(f"key={submit.target!r}: a key in a turn must not contain a colon")
-        run_id = f"{turn.entity}::{submit.target}"
-        turn.submits.append(msgspec.structs.replace(submit, target=run_id))
-        return run_id
+        return submit
+
+    async def _submit_as_step(self, branch: Branch, arguments: bytes) -> str:
+        async def work(step: Step) -> None:
+            run_id = self._id(self._key or branch.operation())
+            await step.perform(self._request(run_id, arguments, is_keyed=True, is_child=True))
+
+        digest = digest_of(arguments, self._key, self._spec.queue)
+        await branch.step(StepKind.CALL, f"submit {self.name}", digest, work)
+        return self._id(self._key or branch.operation())
+
+    def _child(self, branch: Branch, arguments: bytes, place: str) -> Submit:
+        """Return the operation that adds the run for a step, or for an item of a `map`."""
+        run_id = self._id(branch.execution.client.new_id())
+        submit = self._request(run_id, arguments, is_keyed=False, is_child=True)
+        return msgspec.structs.replace(submit, call_id=branch.id_of(place))
+
+    def _require_no_options(self, *, may_direct: bool) -> None:
+        is_directed = self._on is not None or self._priority is not None
+        if self._key is not None or self._delay or self._at or (is_directed and not may_direct):
+            raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
 
     async def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> R:
         frame, spec = CURRENT.get(), self._spec
-        is_placed = spec.on is not None and isinstance(frame, Branch)
-        is_directed = self._on is not None or self._priority is not None
-        if self._key is not None or self._delay or (is_directed and not is_placed):
-            raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
+        self._require_no_options(may_direct=spec.is_limited and isinstance(frame, Branch))
         result: R
         if isinstance(frame, Branch) and frame.delegates(spec):
-            call = functools.partial(frame.call, spec, args, kwargs)
-            result = await self._caller.delegate(frame, self._request, call)
+            elsewhere = functools.partial(delegate, functools.partial(self._child, frame))
+            result = await frame.call(spec, args, kwargs, elsewhere)
         elif isinstance(frame, Branch):
             result = await frame.call(spec, args, kwargs)
         elif isinstance(frame, Turn):
@@ -282,7 +264,7 @@ class Task(BaseTask[P, R], AsyncCallable):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call the function here and now. Inside a run, the call is a step: it is retried and recorded."""
-        return self._call(args, kwargs)
+        return must_await(self._call(args, kwargs), self.name)
 
 
 class BlockingTask(BaseTask[P, R]):
@@ -297,8 +279,3 @@ class BlockingTask(BaseTask[P, R]):
         function: Callable[P, R] = self._spec.function
         with plain_call():
             return function(*args, **kwargs)
-
-
-def check_run_id(run_id: object) -> str:
-    """Return `run_id`, or raise `ConfigError` if no run can have it."""
-    return check_name("run_id", run_id, length_max=4 * NAME_LENGTH_MAX)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import cached_property
 from io import BytesIO
 from pathlib import Path
+from types import GenericAlias
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -70,7 +71,14 @@ class Codec:
             problem = str(error).removeprefix("value_type=")
             raise ConfigError(f"{what} has the type {problem}") from error
 
-    def encode(self, value: object, what: str, bytes_max: int) -> bytes:
+    @classmethod
+    def of_value(cls, value: object) -> Codec:
+        """Return the codec of a value without an annotation: by its class, or by that of its first item."""
+        return cls(
+            GenericAlias(list, type(value[0])) if type(value) is list and value else type(value)
+        )
+
+    def encode(self, value: object, what: str, bytes_max: float) -> bytes:
         """Encode a value. `what` names it in errors.
 
         Raises:
@@ -131,7 +139,7 @@ class Codec:
 PLAIN: Final = Codec()
 
 
-def check_size(encoded: bytes, what: str, bytes_max: int) -> None:
+def check_size(encoded: bytes, what: str, bytes_max: float) -> None:
     """Raise `TooLargeError` if a value is over `bytes_max`."""
     if len(encoded) > bytes_max:
         raise TooLargeError(
@@ -192,7 +200,7 @@ class Signature:
             parameters=[first.replace(annotation=annotation), *rest]
         )
 
-    def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object], limit: int) -> bytes:
+    def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object], limit: float) -> bytes:
         """Encode the arguments of a call.
 
         Raises:

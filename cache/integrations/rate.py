@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
-from contextlib import suppress
 from typing import Any, Final  # The cache may hold other values, too.
 
-from cache.durations import parse_ttl
+from cache.durations import parse_rate
 from cache.errors import ConfigError
 from cache.integrations.stored import digest
 from cache.interface import Cache
@@ -15,7 +13,6 @@ from cache.local import NullCache
 from cache.sliding_window import Verdict, slide
 from cache.sync import SyncCache
 
-UNIT_WORD: Final = re.compile(r" ?(second|minute|hour|day|week)s?$")
 KEY_LENGTH_MAX: Final = 1024
 """A longer key is hashed, because a caller may choose it."""
 
@@ -30,7 +27,7 @@ class Limiter:
     """
 
     def __init__(self, cache: Cache[Any], rate: str, *, name: str = "") -> None:
-        self._limit, self._window = _parse_rate(rate)
+        self._limit, self._window = parse_rate(rate)
         self._cache = cache.namespace(f"rate:{name!r}:{self._limit}/{self._window}")
 
     async def hit(self, key: Key, *, cost: int = 1) -> Verdict:
@@ -78,11 +75,3 @@ async def count_hit(cache: Cache[Any], key: Key, limit: int, window: float, cost
 
 def _short(key: Key) -> Key:
     return digest(key) if isinstance(key, str | bytes) and len(key) > KEY_LENGTH_MAX else key
-
-
-def _parse_rate(rate: str) -> tuple[int, float]:
-    count, _, period = UNIT_WORD.sub(lambda word: word[1][0], rate).partition("/")
-    with suppress(ValueError):
-        if int(count) > 0 and (window := parse_ttl(f"1{period}" if period.isalpha() else period)):
-            return int(count), window
-    raise ConfigError(f"rate={rate!r}: write a positive number and a period, such as '5/10s'")

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from cache.background import Call, wait_for
 from cache.durable import App
-from cache.durable.errors import FencedError
-from cache.durable.locations import InMemory
-from cache.durable.store import MemoryStore, ShardWrite
+from cache.durable.config import AppConfig
+from cache.durable.data.members import Remove
+from cache.durable.data.operation import Operation
+from cache.durable.data.queries import ReadRuns
+from cache.durable.databases.base import Database
+from cache.durable.databases.memory import InMemory, MemoryDatabase
 from cache.errors import ConfigError
 from cache.testing.sim.world import World
 
@@ -23,22 +27,34 @@ LIMIT: Final = 400 * 86_400.0
 """Virtual seconds after which a scenario counts as stuck."""
 
 
-class _CrashingStore(MemoryStore):
-    """Loses the write with the number `crash_at`, together with the worker's memory."""
+class _CrashingDatabase(MemoryDatabase):
+    """Takes the worker for dead just before one of the writes, so that it loses all but its records."""
 
-    def __init__(self, crash_at: int | None) -> None:
-        super().__init__()
-        self._left = crash_at
-        self.has_crashed = False
+    location: _Crashing
+    crashes_max: int
 
-    async def write(self, writes: Sequence[ShardWrite]) -> None:
-        if self._left is not None and any(write.changes for write in writes):
-            self._left -= 1
-            if self._left == 0:
-                self.has_crashed = True
-                self.renew()
-                raise FencedError([write.shard for write in writes])
-        await super().write(writes)
+    async def apply(self, operations: Sequence[Operation[Any]], timeout: float) -> list[Any]:
+        # Any: the results of operations.
+        if any(one.writes for one in operations):
+            self.location.writes_left -= 1
+            if self.location.writes_left == 0:
+                for worker in (await super().apply([ReadRuns([])], timeout))[0].workers:
+                    await super().apply([Remove(worker, self.crashes_max)], timeout)
+        return await super().apply(operations, timeout)
+
+
+@dataclass(eq=False)
+class _Crashing(InMemory):
+    writes_left: float = math.inf
+
+    async def open(
+        self, config: AppConfig, *, is_worker: bool, may_create: bool = True
+    ) -> Database:
+        plain = await super().open(config, is_worker=is_worker, may_create=may_create)
+        assert self.connection is not None
+        database = _CrashingDatabase(self.connection, self.environment, plain.seed)
+        database.location, database.crashes_max = self, config.crashes_max
+        return database
 
 
 class _Lockstep:
@@ -62,11 +78,19 @@ class _Lockstep:
             except BaseException as error:  # noqa: BLE001  # The future raises it.
                 settle = partial(future.set_exception, error)
             loop.call_soon(lambda: None if future.cancelled() else settle())
-            self._loop_turn.release()
+
+        self.start(run)
+        return future
+
+    def start(self, function: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                function()
+            finally:
+                self._loop_turn.release()
 
         threading.Thread(target=run, name="cache.task", daemon=True).start()
         self._loop_turn.acquire()
-        return future
 
     def wait_for(self, call: Call[T]) -> T:
         thread_turn = threading.Semaphore(0)
@@ -94,7 +118,7 @@ class WorkSimulator:
 
     def run(self, app: App, scenario: Callable[[], Awaitable[T]], *, schedules: bool = False) -> T:
         """Start the app, run the scenario, and return its result."""
-        return self._run(app, scenario, _CrashingStore(None), schedules=schedules)
+        return self._run(app, scenario, _Crashing(), schedules=schedules)
 
     def run_with_crashes(
         self, app: App, scenario: Callable[[], Awaitable[T]], *, schedules: bool = False
@@ -109,17 +133,17 @@ class WorkSimulator:
         """
         results: list[T] = []
         while True:
-            store = _CrashingStore(len(results) + 1)
+            store = _Crashing(writes_left=len(results) + 1)
             try:
                 results.append(self._run(app, scenario, store, schedules=schedules))
             except BaseException as error:
                 error.add_note(f"the worker was to crash at write {len(results) + 1}")
                 raise
-            if not store.has_crashed:
+            if store.writes_left > 0:
                 return results
 
     def _run(
-        self, app: App, scenario: Callable[[], Awaitable[T]], store: MemoryStore, *, schedules: bool
+        self, app: App, scenario: Callable[[], Awaitable[T]], store: _Crashing, *, schedules: bool
     ) -> T:
         if app._running_loop() is not None:
             raise ConfigError(
@@ -135,13 +159,17 @@ class WorkSimulator:
 
         lockstep = _Lockstep()
         worker.loop.run_in_executor = lockstep.run_in_executor  # type: ignore[method-assign,assignment]  # Only this loop has threads.
-        app._wait_for = lockstep.wait_for
-        location, app._location = app._location, InMemory(store, worker.environment())
-        catalog = app._catalog
+        session, store.environment = app._session, worker.environment()
+        saved = session.location, app._catalog, app._wait_for, app._start_thread
+        session.location, app._wait_for, app._start_thread = (
+            store,
+            lockstep.wait_for,
+            lockstep.start,
+        )
         if not schedules:
-            app._catalog = replace(catalog, schedules={}, singletons={})
+            app._catalog = replace(app._catalog, schedules={}, singletons={})
         try:
             return world.run(worker.run(main()), limit=LIMIT)
         finally:
-            app._location, app._catalog, app._wait_for = location, catalog, wait_for
-            app._discard_member()
+            session.location, app._catalog, app._wait_for, app._start_thread = saved
+            app._discard()

@@ -88,7 +88,13 @@ class Choice:
     """
 
     def __init__(
-        self, tables: Tables, worker: str, workers: Mapping[str, Offer], room: Room, *, is_greedy: bool
+        self,
+        tables: Tables,
+        worker: str,
+        workers: Mapping[str, Offer],
+        room: Room,
+        *,
+        is_greedy: bool,
     ) -> None:
         self.due = math.inf
         """The next instant at which time alone lets this worker start a run."""
@@ -155,7 +161,9 @@ class Choice:
 
     def _read(self, line: _Line) -> bool:
         """Read as many of a lane's runs as all its workers could take; return whether there are any."""
-        room = min(self._room.of(line.lane, line.terms), self._places.get(line.lane.queue, CLAIMS_MAX))
+        room = min(
+            self._room.of(line.lane, line.terms), self._places.get(line.lane.queue, CLAIMS_MAX)
+        )
         limit = max(1, int(room) * min(len(line.takers), 8)) + 1
         found = self._tables.read(
             "SELECT due, seq FROM jobs_runs WHERE due IS NOT NULL AND lane = ? ORDER BY due, seq LIMIT ?",
@@ -166,7 +174,9 @@ class Choice:
             self.due = min(self.due, found[len(line.runs)][0])
         if len(line.takers) > 1 and len(line.runs) < limit and not self._is_greedy:
             total = len(line.runs) + sum(self._loads[name] for name in line.takers)
-            line.share = total * self._offer.weight / sum(one.weight for one in line.takers.values())
+            line.share = (
+                total * self._offer.weight / sum(one.weight for one in line.takers.values())
+            )
         return bool(line.runs)
 
     def _entry(self, line: _Line) -> tuple[int, float, int, _Line]:

@@ -46,7 +46,9 @@ def declare_schedules(tables: Tables, records: Iterable[ScheduleRecord]) -> None
         last = known.last if is_same else tables.now
         put_schedule(
             tables,
-            replace(record, last=last, run=known.run, missed=known.missed, is_paused=known.is_paused),
+            replace(
+                record, last=last, run=known.run, missed=known.missed, is_paused=known.is_paused
+            ),
         )
 
 

@@ -19,6 +19,7 @@ LEAST: Final = {Kept.FINISHED: 90.0, Kept.KEYED: 86_400.0}
 class Sweep(Operation[float], frozen=True):
     """Remove some runs; return the seconds after which there are more to remove."""
 
+    wakes: ClassVar[bool] = False
     writes: ClassVar[bool] = False
     needs_flush: ClassVar[bool] = False
 
@@ -32,7 +33,9 @@ class Sweep(Operation[float], frozen=True):
         for kept, keep in sorted(self.keep.items()):
             least = min(keep, LEAST.get(kept, keep))
             limit = left if stored > self.bytes_max else 1
-            while runs := tables.runs("kept > 0 AND kept = ? ORDER BY ended LIMIT ?", (int(kept), limit)):
+            while runs := tables.runs(
+                "kept > 0 AND kept = ? ORDER BY ended LIMIT ?", (int(kept), limit)
+            ):
                 for run in runs:
                     assert run.ended is not None
                     is_over = stored + tables.history_bytes > self.bytes_max

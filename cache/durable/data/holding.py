@@ -15,7 +15,7 @@ from cache.durable.data.rows import (
     Activity,
     Ending,
     Mail,
-    Progress,
+    Reported,
     Row,
     RunState,
     StepRecord,
@@ -23,7 +23,7 @@ from cache.durable.data.rows import (
     lane_of,
 )
 from cache.durable.data.tables import Tables, encode, unknown_run
-from cache.durable.data.turns import EndTurn
+from cache.durable.data.turns import DropTurn, EndTurn
 from cache.durable.errors import (
     FencedError,
     KeyConflictError,
@@ -72,6 +72,8 @@ class Load(Operation[History], frozen=True):
 class Save(Held[None], frozen=True):
     """Store steps that have no new outcome, and remove those that are None."""
 
+    wakes: ClassVar[bool] = False
+
     steps: dict[str, StepRecord | None]
 
     def apply(self, tables: Tables) -> None:
@@ -100,15 +102,28 @@ class Stepping(Held[R], frozen=True):
 class Record(Stepping[None], frozen=True):
     """Store a step, and remove the mail that it has received."""
 
+    wakes: ClassVar[bool] = False
+
     place: str
     record: StepRecord
     received: list[int]
+    clears: bool
+    """Whether it has received all endings below its place."""
 
     def apply(self, tables: Tables) -> None:
         """See `Operation.apply`."""
         _record(tables, self.run(tables), self.place, self.record)
         for number in self.received:
             tables.write("DELETE FROM jobs_mail WHERE run = ? AND number = ?", (self.seq, number))
+        if self.clears:
+            _clear_endings(tables, self.seq, f"{self.place}/")
+
+
+def _clear_endings(tables: Tables, seq: int, prefix: str) -> None:
+    tables.write(
+        "DELETE FROM jobs_mail WHERE run = ? AND name >= ? AND name < ?",
+        (seq, *transitions.mail_range(prefix)),
+    )
 
 
 class Perform(Stepping[StepRecord], frozen=True):
@@ -127,6 +142,8 @@ class Perform(Stepping[StepRecord], frozen=True):
             result = self.change.apply(tables)
         except (KeyConflictError, TooLargeError, UnknownRunError) as error:
             record = replace(self.record, failure=Failure.of(error))
+            if isinstance(self.change, EndTurn):
+                DropTurn(self.change.entity, self.change.token).apply(tables)
         else:
             encoded = result if isinstance(result, bytes) else encode_value(result)
             record = replace(self.record, result=encoded)
@@ -181,7 +198,9 @@ class Await(Stepping[None], frozen=True):
             seq, other.details.is_awaited = other.seq, True
             tables.put(other)
         owns = int(isinstance(target, Submit))
-        return tables.write("INSERT INTO jobs_awaits VALUES (?, ?, ?, ?)", (run.seq, name, seq, owns))
+        return tables.write(
+            "INSERT INTO jobs_awaits VALUES (?, ?, ?, ?)", (run.seq, name, seq, owns)
+        )
 
 
 class Abandon(Held[None], frozen=True):
@@ -197,9 +216,10 @@ class Abandon(Held[None], frozen=True):
 class Note(Held[None], frozen=True):
     """Store the progress of a run, and the name of its current step."""
 
+    wakes: ClassVar[bool] = False
     needs_flush: ClassVar[bool] = False
 
-    progress: Progress | None
+    progress: Reported | None
     step: str
 
     def apply(self, tables: Tables) -> None:
@@ -231,6 +251,7 @@ class Park(Held[None], frozen=True):
 class Resume(Held[bool], frozen=True):
     """Undo `Park`; return False if the run has to wait for a place in its queue."""
 
+    wakes: ClassVar[bool] = False
     writes: ClassVar[bool] = False
     needs_flush: ClassVar[bool] = False
 
@@ -267,7 +288,11 @@ class Evict(Held[None], frozen=True):
         """See `Operation.apply`."""
         run = self.run(tables)
         has_news = run.mail > self.seen
-        run.worker, run.activity, run.due = None, Activity.NONE, tables.now if has_news else self.due
+        run.worker, run.activity, run.due = (
+            None,
+            Activity.NONE,
+            tables.now if has_news else self.due,
+        )
         tables.put(run)
 
 
@@ -322,10 +347,7 @@ class Restart(Held[None], frozen=True):
             return transitions.end(tables, run, RunState.CANCELLED)
         transitions.abandon(tables, run)
         tables.write("DELETE FROM jobs_steps WHERE run = ?", (self.seq,))
-        tables.write(
-            "DELETE FROM jobs_mail WHERE run = ? AND name >= ? AND name < ?",
-            (self.seq, *transitions.mail_range("")),
-        )
+        _clear_endings(tables, self.seq, "")
         _forgive(run)
         run.details.has_steps, run.details.failures = False, 0
         run.details.generation += 1

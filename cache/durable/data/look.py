@@ -30,6 +30,7 @@ class Found(msgspec.Struct, array_like=True):
     """The result of a `Look`."""
 
     workers: list[str]
+    """The names of all workers."""
     news: list[News]
     runs: list[tuple[Row, bytes]] = []
     """The claimed runs, with their arguments."""
@@ -46,6 +47,7 @@ class Found(msgspec.Struct, array_like=True):
 class Look(Operation[Found], frozen=True):
     """Claim the work that a worker has room for, and read the news of its runs. See also `Reconcile`."""
 
+    wakes: ClassVar[bool] = False
     writes: ClassVar[bool] = False
     needs_flush: ClassVar[bool] = False
 
@@ -88,12 +90,19 @@ class Look(Operation[Found], frozen=True):
         if not chosen:
             return []
         marks = ", ".join("?" * len(chosen))
-        rows = tables.read(f"SELECT {COLUMNS}, payload FROM jobs_runs WHERE seq IN ({marks})", chosen)
+        rows = tables.read(
+            f"SELECT {COLUMNS}, payload FROM jobs_runs WHERE seq IN ({marks})", chosen
+        )
         found = {values[0]: (row_of(values), values[-1]) for values in rows}
         for run, _ in found.values():
             run.worker, run.token = self.worker, tables.next_token(run.token)
             run.due, run.activity, details = None, Activity.EXECUTES, run.details
-            details.member, details.why, details.until, details.signals = self.worker, Why.QUEUE, None, ()
+            details.member, details.why, details.until, details.signals = (
+                self.worker,
+                Why.QUEUE,
+                None,
+                (),
+            )
             details.difference = ""
             if not details.is_cancelled:
                 run.state = RunState.RUNNING
@@ -104,7 +113,9 @@ class Look(Operation[Found], frozen=True):
         if not offer.singletons:
             return {}
         free = tables.read("SELECT name, token FROM jobs_singletons WHERE worker IS NULL")
-        tokens = {name: tables.next_token(token) for name, token in free if name in offer.singletons}
+        tokens = {
+            name: tables.next_token(token) for name, token in free if name in offer.singletons
+        }
         for name, token in tokens.items():
             tables.write(
                 "UPDATE jobs_singletons SET worker = ?, token = ? WHERE name = ?",

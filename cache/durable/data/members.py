@@ -117,6 +117,8 @@ class Reconcile(Operation[None], frozen=True):
             elif run.seen:
                 run.seen = 0
                 tables.put(run)
-        for (name,) in tables.read("SELECT name FROM jobs_singletons WHERE worker = ?", (self.worker,)):
+        for (name,) in tables.read(
+            "SELECT name FROM jobs_singletons WHERE worker = ?", (self.worker,)
+        ):
             if name not in self.singletons:
                 tables.write("UPDATE jobs_singletons SET worker = NULL WHERE name = ?", (name,))

@@ -25,6 +25,8 @@ class Operation(msgspec.Struct, Generic[R], frozen=True, array_like=True, tag=Tr
     """Whether it usually changes a row, so that its transaction had better begin with the write lock."""
     needs_flush: ClassVar[bool] = True
     """Whether its changes must be on the disk before its caller continues."""
+    wakes: ClassVar[bool] = True
+    """Whether its changes can end a wait of a worker or a caller, so that the listeners must be told."""
     is_long: ClassVar[bool] = False
     """Whether it may read very many rows. It changes none then, and must not hold up an event loop."""
     adds_work: ClassVar[bool] = False

@@ -54,7 +54,9 @@ class ReadEndings(Query[dict[str, Ending | None]], frozen=True):
     def apply(self, tables: Tables) -> dict[str, Ending | None]:
         """See `Operation.apply`."""
         marks = ", ".join("?" * len(self.ids))
-        ended = dict(tables.read(f"SELECT id, ended FROM jobs_runs WHERE id IN ({marks})", self.ids))
+        ended = dict(
+            tables.read(f"SELECT id, ended FROM jobs_runs WHERE id IN ({marks})", self.ids)
+        )
         found: dict[str, Ending | None] = {one: None for one in self.ids if one not in ended}
         if ids := [one for one, instant in ended.items() if instant is not None]:
             runs = tables.runs(f"id IN ({', '.join('?' * len(ids))}) AND ended IS NOT NULL", ids)
@@ -134,7 +136,8 @@ class CountRuns(LongQuery[dict[str, dict[str, int]]], frozen=True):
         for state in RunState:
             for task in tasks_in(tables, state):
                 counts.setdefault(task, {})[state.value] = tables.read(
-                    "SELECT count(*) FROM jobs_runs WHERE state = ? AND task = ?", (state.value, task)
+                    "SELECT count(*) FROM jobs_runs WHERE state = ? AND task = ?",
+                    (state.value, task),
                 )[0][0]
         return dict(sorted(counts.items()))
 

@@ -172,7 +172,8 @@ class Once(Operation[bool], frozen=True):
 def find_receipt(tables: Tables, receipt: str, digest: str) -> bytes | None:
     """Return the result of an earlier call, or raise `KeyConflictError` if that had another digest."""
     found = tables.read(
-        "SELECT digest, value FROM jobs_receipts WHERE id = ? AND expires > ?", (receipt, tables.now)
+        "SELECT digest, value FROM jobs_receipts WHERE id = ? AND expires > ?",
+        (receipt, tables.now),
     )
     if found and found[0][0] != digest:
         target, _, key = receipt.partition("\n")

@@ -114,7 +114,7 @@ def shard_of(name: str) -> int:
     return xxh3_64_intdigest(name.partition("::")[0].rstrip(":").encode()) % SHARD_COUNT
 
 
-class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The arguments of a run's latest call of `progress`."""
 
     done: float
@@ -153,7 +153,7 @@ class Details(msgspec.Struct, omit_defaults=True):
     """Whether it has rows in `steps` or `awaits`."""
     is_awaited: bool = False
     """Whether it is the target of a row in `awaits`."""
-    progress: Progress | None = None
+    progress: Reported | None = None
     step: str = ""
     """The name of the step that it is making."""
     size: int = 0
@@ -208,6 +208,8 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
         """Return the exception for the callers of a run without a result."""
         if self.failure is None:
             return RunCancelledError(f"run {self.id} of {self.task} was cancelled")
+        if not self.task:  # No run had the id.
+            return self.failure.rebuild()
         error = TaskFailedError(f"run {self.id} of {self.task} failed: {self.failure}")
         error.__cause__ = self.failure.rebuild()
         return error

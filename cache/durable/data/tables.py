@@ -178,9 +178,7 @@ class Tables:
     def workers(self) -> dict[str, Offer]:
         """Return the workers by name. One that has died stays until another one notices that."""
         workers = {}
-        for name, digest in self.read(
-            "SELECT name, digest FROM jobs_workers ORDER BY name"
-        ):
+        for name, digest in self.read("SELECT name, digest FROM jobs_workers ORDER BY name"):
             if (offer := _offers.get(digest)) is None:
                 if len(_offers) >= OFFERS_MAX:
                     _offers.clear()

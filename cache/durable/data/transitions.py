@@ -107,7 +107,9 @@ def _disown(tables: Tables, run: Row, prefix: str) -> list[Row]:
     if not run.details.has_steps:
         return []
     own, values = "run = ? AND name >= ? AND name < ?", (run.seq, *mail_range(prefix))
-    children = tables.runs(f"seq IN (SELECT target FROM jobs_awaits WHERE {own} AND owns = 1)", values)
+    children = tables.runs(
+        f"seq IN (SELECT target FROM jobs_awaits WHERE {own} AND owns = 1)", values
+    )
     tables.write(f"DELETE FROM jobs_awaits WHERE {own}", values)
     return children
 

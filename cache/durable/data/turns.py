@@ -36,6 +36,7 @@ class Repeated(msgspec.Struct, frozen=True, array_like=True, tag=True):
 class BeginTurn(Operation[Granted | Repeated | None], frozen=True):
     """Take the lock of an entity, or else a place in its line. A process requests each lock once at a time."""
 
+    wakes: ClassVar[bool] = False
     writes: ClassVar[bool] = False
     needs_flush: ClassVar[bool] = False
 
@@ -86,7 +87,9 @@ class EndTurn(Operation[bytes], frozen=True):
             return result
         holder, token, _, _ = _lock_of(tables, self.entity)
         if not holder or token != self.token:
-            raise TurnLostError(f"the turn of {self.entity} took so long that another one has begun")
+            raise TurnLostError(
+                f"the turn of {self.entity} took so long that another one has begun"
+            )
         calls: dict[str, tuple[str, bytes]] = {}
         for submit in self.submits:
             submit.check(tables)
@@ -129,11 +132,18 @@ class DropTurn(Operation[bool], frozen=True):
 
 def _lock_of(tables: Tables, entity: str) -> tuple[str, int, float, dict[str, float]]:
     """Return the holder, its token, the end of its lease, and the callers that wait, in order."""
-    found = tables.read("SELECT holder, token, until, line FROM jobs_turns WHERE entity = ?", (entity,))
+    found = tables.read(
+        "SELECT holder, token, until, line FROM jobs_turns WHERE entity = ?", (entity,)
+    )
     if not found:
         return "", 0, 0.0, {}
     holder, token, until, line = found[0]
-    return holder, token, until, {one: end for one, end in _LINES.decode(line).items() if end > tables.now}
+    return (
+        holder,
+        token,
+        until,
+        {one: end for one, end in _LINES.decode(line).items() if end > tables.now},
+    )
 
 
 def _put_lock(

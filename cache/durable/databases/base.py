@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cache.clock import Clock
+from cache.durable.config import AppConfig
 from cache.durable.data.operation import Operation
+
+if TYPE_CHECKING:
+    from cache.cluster.opened import ClusterCache
 
 # Any: the results of operations of all kinds.
 
@@ -44,7 +48,7 @@ class Database:
         return None
 
     async def listen(self, on_change: Callable[[], None]) -> None:
-        """Call `on_change` on this loop soon after any process has changed a row, until `close`.
+        """Call `on_change` on this loop soon after a batch of any process that `wakes` has changed a row, until `close`.
 
         It is also called after changes may have been missed. Several changes may share a call.
         """
@@ -67,3 +71,22 @@ class Database:
     async def close(self) -> None:
         """Disconnect, which ends this process's presence. Idempotent."""
         raise NotImplementedError
+
+
+class Location:
+    """The place of one application's tables."""
+
+    async def open(
+        self, config: AppConfig, *, is_worker: bool, may_create: bool = True
+    ) -> Database:
+        """Connect. The caller closes the result.
+
+        Raises:
+            ConfigError: the location cannot be used, or is missing and must not be created.
+            StorageError: it cannot be reached, or is damaged.
+        """
+        raise NotImplementedError
+
+    def caches(self) -> Sequence[ClusterCache[Any]]:
+        """Return the caches whose members the database needs. `SyncApp` closes them after its app."""
+        return ()

@@ -1,0 +1,187 @@
+"""`HostDatabase`: runs the transactions of one process on the file of its host.
+
+A transaction runs in its caller's thread and never yields, so no task on the event loop can keep the lock
+waiting. Only flushes, checkpoints and long queries go to other threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import apsw
+import msgspec
+
+from cache.clock import Clock
+from cache.durable.data.operation import Operation
+from cache.durable.databases.base import Database
+from cache.durable.databases.host.file import FILE, Handle, damaged, storage_error
+from cache.durable.databases.host.presence import Presence
+from cache.durable.databases.sqlite import check_format, transact
+from cache.errors import StorageError, StorageFailedError, UnavailableError
+from cache.folders import sync_data, sync_folder
+from cache.retries import Backoff
+from cache.threads import in_thread
+
+# Any: the results of operations of all kinds.
+
+BUSY: Final = Backoff(first=0.00005, longest=0.004)
+
+CHECKPOINT_PAGES: Final = 2000
+"""The length of the write-ahead log at which it is copied into the file, so that it can begin again."""
+
+
+class HostDatabase(Database):
+    """A `Database` in `folder`. The constructor blocks, and `resources` are closed with the result.
+
+    Raises:
+        StorageError: the file is damaged, or of a later release.
+    """
+
+    def __init__(self, folder: Path, clock: Clock, resources: ExitStack) -> None:
+        super().__init__(clock, f"{socket.gethostname()}:{os.getpid()}", secrets.randbits(128))
+        self._folder, self._resources = folder, resources
+        self._failure: StorageError | None = None
+        self._own, self._blocking, self._long, self._copying = handles = [
+            Handle(folder) for _ in range(4)
+        ]
+        for handle in handles:
+            resources.callback(handle.close)
+        with self._translating():
+            self._check_format()
+            self._log = resources.enter_context((folder / f"{FILE}-wal").open("rb", buffering=0))
+            sync_folder(folder)
+            self._presence = Presence(folder)
+
+    def _check_format(self) -> None:
+        for _ in self._pauses(10.0):
+            with suppress(apsw.BusyError), self._own.use() as connection:
+                try:
+                    stored = connection.execute(
+                        "SELECT value FROM jobs_numbers WHERE name = 'format'"
+                    ).get
+                except apsw.SQLError as error:
+                    raise damaged(self._folder, str(error)) from error
+                return check_format(stored, self._folder)
+            time.sleep(BUSY.longest)
+        return None
+
+    async def apply(self, operations: Sequence[Operation[Any]], timeout: float) -> list[Any]:
+        """See `Database.apply`."""
+        if operations[0].is_long:
+            return await in_thread(
+                self._apply_here, self._long, operations, timeout, pool="reports"
+            )
+        pauses = self._pauses(timeout)
+        while (done := self._attempt(self._own, operations)) is None:
+            await asyncio.sleep(next(pauses))
+        outcomes, has_changed = done
+        if has_changed and self._needs_disk(self._own, operations):
+            await in_thread(self._flush, self._own)
+        return outcomes
+
+    def apply_blocking(self, operation: Operation[Any], timeout: float) -> list[Any]:
+        """See `Database.apply_blocking`."""
+        return self._apply_here(self._blocking, (operation,), timeout)
+
+    def _apply_here(
+        self, handle: Handle, operations: Sequence[Operation[Any]], timeout: float
+    ) -> list[Any]:
+        pauses = self._pauses(timeout)
+        while (done := self._attempt(handle, operations)) is None:
+            time.sleep(next(pauses))
+        outcomes, has_changed = done
+        if has_changed and self._needs_disk(handle, operations):
+            self._flush(handle)
+        return outcomes
+
+    def _pauses(self, timeout: float) -> Iterator[float]:
+        deadline, failures = self.clock.monotonic() + timeout, 0
+        while self.clock.monotonic() < deadline:
+            failures += 1
+            yield BUSY.pause(failures)
+        raise UnavailableError(
+            f"another process has kept the write lock of {self._folder / FILE} for {timeout:.2g} s; it may"
+            " be stopped or frozen, so continue it or end it"
+        )
+
+    def _attempt(
+        self, handle: Handle, operations: Sequence[Operation[Any]]
+    ) -> tuple[list[Any], bool] | None:
+        """Act like `transact`, but return None if the file is busy."""
+        if self._failure is not None:
+            raise self._failure.with_traceback(None)
+        try:
+            with handle.use() as connection:
+                done = transact(connection, operations, self.clock.wall)
+        except apsw.BusyError:
+            return None
+        except (apsw.Error, OSError) as error:
+            raise storage_error(error, self._folder) from error
+        except msgspec.DecodeError as error:
+            raise damaged(self._folder, f"a row cannot be decoded: {error}") from error
+        if done[1] and any(one.wakes for one in operations):
+            self._presence.ring()
+        return done
+
+    def _needs_disk(self, handle: Handle, operations: Sequence[Operation[Any]]) -> bool:
+        return handle.log_pages >= CHECKPOINT_PAGES or any(one.needs_flush for one in operations)
+
+    def _flush(self, handle: Handle) -> None:
+        """Make all commits durable. After a failure the system may have dropped them, so none may follow."""
+        try:
+            sync_data(self._log.fileno())
+            if not os.fstat(self._log.fileno()).st_nlink:
+                raise FileNotFoundError("its files were removed")
+        except OSError as error:
+            text = f"cannot flush the jobs in {self._folder} ({error}); check the disk, and restart"
+            self._failure = StorageFailedError(text)
+            raise self._failure from error
+        if (pages := handle.log_pages) >= CHECKPOINT_PAGES:
+            handle.log_pages = 0
+            self._checkpoint(is_urgent=pages >= 4 * CHECKPOINT_PAGES)
+
+    def _checkpoint(self, *, is_urgent: bool) -> None:
+        """Copy the log into the file. It begins again only if no commit has come between."""
+        with suppress(apsw.Error), self._copying.use() as connection:  # A later commit tries again.
+            connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+            if is_urgent:
+                connection.set_busy_timeout(20)
+                connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_RESTART)
+
+    @contextmanager
+    def _translating(self) -> Iterator[None]:
+        try:
+            yield
+        except (apsw.Error, OSError) as error:
+            raise storage_error(error, self._folder) from error
+
+    async def listen(self, on_change: Callable[[], None]) -> None:
+        """See `Database.listen`."""
+        with self._translating():
+            self._presence.listen(on_change)
+
+    async def enter(self, worker: str) -> None:
+        """See `Database.enter`."""
+        with self._translating():
+            self._presence.enter(worker)
+
+    async def pulses(self, workers: Collection[str]) -> dict[str, object]:
+        """See `Database.pulses`."""
+        if self._failure is not None:
+            self._presence.close()  # The others take this worker's runs.
+            raise self._failure.with_traceback(None)
+        with self._translating():
+            return self._presence.pulses(workers)
+
+    async def close(self) -> None:
+        """See `Database.close`."""
+        self._presence.close()
+        await in_thread(self._resources.close)

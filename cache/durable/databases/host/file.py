@@ -1,0 +1,149 @@
+"""The SQLite file of a host, and its connections across threads and forks.
+
+A commit is not flushed under the write lock. Its process flushes the write-ahead log afterwards, before it
+acknowledges anything. So the lock is held for microseconds, and the flushes of all processes overlap.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+from weakref import WeakSet
+
+import apsw
+
+from cache.durable.databases.sqlite import create_tables
+from cache.errors import (
+    ClosedError,
+    CorruptStorageError,
+    StorageError,
+    StorageFailedError,
+    StorageFullError,
+    WrongLoopError,
+)
+from cache.folders import sync_folder
+from cache.forks import watch
+from cache.threads import singleton
+
+FILE: Final = "jobs.sqlite"
+
+SETTINGS: Final = """
+PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;
+PRAGMA journal_size_limit = 67108864; PRAGMA cell_size_check = ON;
+"""
+
+
+def create_file(folder: Path) -> None:
+    """Create the file with its tables, unless it exists. It appears whole, so an empty one is damaged."""
+    draft = folder / f"{FILE}.new-{os.getpid()}-{threading.get_ident()}"
+    try:
+        draft.unlink(missing_ok=True)
+        draft.touch(0o600)  # SQLite gives its other files the same mode.
+        with closing(apsw.Connection(str(draft))) as connection:
+            create_tables(connection)
+            connection.execute("PRAGMA journal_mode = WAL").fetchall()
+        with suppress(FileExistsError):
+            os.link(draft, folder / FILE)
+    finally:
+        draft.unlink(missing_ok=True)
+    sync_folder(folder)
+
+
+def storage_error(error: apsw.Error | OSError, folder: Path) -> StorageError:
+    """Return the library's error for one of SQLite or of the system."""
+    if isinstance(error, apsw.FullError) or getattr(error, "errno", None) in (28, 122):
+        return StorageFullError(
+            f"the disk of {folder} is full; free some space, and the work goes on"
+        )
+    if isinstance(error, apsw.CorruptError | apsw.NotADBError):
+        return damaged(folder, str(error))
+    return StorageFailedError(f"cannot use the jobs in {folder}: {error}")
+
+
+def damaged(folder: Path, cause: str) -> CorruptStorageError:
+    """Return the error for a file that is not whole."""
+    return CorruptStorageError(
+        f"{folder / FILE} is damaged ({cause}); restore the folder, or stop all workers and run"
+        " `cache runs salvage`"
+    )
+
+
+class Handle:
+    """A connection that one thread uses at a time. It opens at its first use."""
+
+    def __init__(self, folder: Path) -> None:
+        self.log_pages = 0
+        """The length of the write-ahead log after this connection's last commit."""
+        self._folder, self._pid = folder, os.getpid()
+        self._lock = threading.RLock()
+        self._connection: apsw.Connection | None = None
+        self._is_in_use = self._is_closed = False
+        _handles().add(self)
+        # A child must close the connection, which it cannot while another thread is inside SQLite.
+        watch(self, Handle._forked, before=Handle._hold, in_parent=Handle._release)
+
+    @contextmanager
+    def use(self) -> Iterator[apsw.Connection]:
+        """Yield the connection."""
+        with self._lock:
+            if self._is_in_use:
+                raise WrongLoopError(
+                    "a signal handler or finalizer has interrupted a call of the app, and its own call would"
+                    " wait for that; make it in a thread"
+                )
+            try:
+                self._is_in_use = True
+                yield self._connection or self._connect()
+            finally:
+                self._is_in_use = False
+
+    def _connect(self) -> apsw.Connection:
+        if self._is_closed:
+            raise ClosedError("the app was closed during the call")
+        # SQLite would share the locks of an inherited connection, which only the parent really has.
+        for other in list(_handles()):
+            if other._pid != os.getpid():  # uWSGI forks without Python's hooks.
+                other._close()
+        connection = apsw.Connection(str(self._folder / FILE), apsw.SQLITE_OPEN_READWRITE)
+        try:
+            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+            connection.execute(SETTINGS).fetchall()
+            connection.set_wal_hook(self._on_commit)  # It replaces the automatic checkpoints.
+        except BaseException:
+            connection.close(True)
+            raise
+        self._connection = connection
+        return connection
+
+    def _on_commit(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
+        self.log_pages = pages
+        return apsw.SQLITE_OK
+
+    def close(self) -> None:
+        """Close the connection for good."""
+        with self._lock:
+            self._close()
+
+    def _close(self) -> None:
+        connection, self._connection, self._is_closed = self._connection, None, True
+        if connection is not None:
+            connection.close(True)
+
+    def _hold(self) -> None:
+        self._lock.acquire()
+
+    def _release(self) -> None:
+        self._lock.release()
+
+    def _forked(self) -> None:
+        self._lock = threading.RLock()
+        self._close()
+
+
+@singleton
+def _handles() -> WeakSet[Handle]:
+    return WeakSet()

@@ -1,0 +1,133 @@
+"""`OnHost`: the folder of an application's work, on which all processes of the host must agree."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, Self
+
+import apsw
+
+from cache.clock import SystemClock
+from cache.cluster.config import ClusterConfig
+from cache.cluster.discovery.siblings import Siblings
+from cache.durable.config import AppConfig
+from cache.durable.databases.base import Database, Location
+from cache.durable.databases.host.database import HostDatabase
+from cache.durable.databases.host.file import FILE, Handle, create_file, storage_error
+from cache.errors import ConfigError, UnavailableError
+from cache.file_locks import lock_file
+from cache.file_owners import make_folders
+from cache.forks import watch
+from cache.logs import GuardedLogger
+from cache.store import machine
+from cache.store.private import make_private_folder, network_namespace
+from cache.threads import in_thread
+
+logger = GuardedLogger(__name__)
+
+
+@dataclass(eq=False)
+class OnHost(Location):
+    """A folder that the processes of this host share."""
+
+    folder: Path
+    record: Path
+    """The file that names the folder. Its place depends on no variable, and its users have it locked."""
+    is_explicit: bool
+    """Whether the folder is a `data_dir` that comes from neither `HOME` nor the working directory."""
+
+    @classmethod
+    def of(cls, config: ClusterConfig, name: str | None) -> Self:
+        """Return the location of the application `name` among the siblings of `config`."""
+        siblings = config.discovery
+        assert isinstance(siblings, Siblings)
+        root = _state_folder() if config.data_dir is None else Path(config.data_dir)
+        own = "work" if name in (None, siblings.app) else f"work-{name}"
+        meeting = siblings.directory or machine.default_parent() / f"cachegrid-{os.geteuid()}"
+        record = Path(meeting) / f"{siblings.app}.{own}{network_namespace()}"
+        is_explicit = config.data_dir is not None and not root.is_relative_to(Path.cwd())
+        return cls(root / siblings.app / own, record, is_explicit)
+
+    async def open(
+        self, config: AppConfig, *, is_worker: bool, may_create: bool = True
+    ) -> Database:
+        """See `Location.open`."""
+        return await in_thread(self._open, is_worker, may_create)
+
+    def _open(self, is_worker: bool, may_create: bool) -> Database:
+        if not may_create and not self.folder.is_dir():
+            raise ConfigError(
+                f"{self.folder} does not exist; use the same URL, user and XDG_STATE_HOME as the workers"
+            )
+        resources = ExitStack()
+        try:
+            if may_create:
+                self._agree(resources, is_worker=is_worker)
+            if not (self.folder / FILE).exists():
+                make_folders(self.folder)
+                create_file(self.folder)
+            return HostDatabase(self.folder, SystemClock(), resources)
+        except BaseException as error:
+            resources.close()
+            if isinstance(error, apsw.Error | OSError):
+                raise storage_error(error, self.folder) from error
+            raise
+
+    def _agree(self, resources: ExitStack, *, is_worker: bool) -> None:
+        """Record the folder, or raise if the application's work is in another one."""
+        make_private_folder(self.record.parent)
+        self.record.touch(0o600)
+        file = resources.enter_context(self.record.open("r+b", buffering=0))
+        watch(file, type(file).close)
+        own, deadline = self.folder.resolve(), time.monotonic() + 10
+        if lock_file(file) and (other := _named_by(file)) != own:
+            if other is not None and (other / FILE).exists():
+                if not self.is_explicit and (not is_worker or _has_unfinished_runs(other)):
+                    raise self._conflict(other, f"move that folder, or remove {self.record}")
+                logger.warning("durable.folder_changed from=%s to=%s: no run has moved", other, own)
+            file.truncate(0)
+            os.pwrite(file.fileno(), os.fsencode(own), 0)
+        while not lock_file(file, shared=True):
+            if time.monotonic() > deadline:
+                raise UnavailableError(f"a stopped process has locked {self.record}; end it")
+            time.sleep(0.005)
+        if (other := _named_by(file)) != own:
+            raise self._conflict(other, "stop the processes that use it")
+
+    def _conflict(self, other: Path | None, otherwise: str) -> ConfigError:
+        return ConfigError(
+            f"the jobs of this application are in {other}, but the HOME, XDG_STATE_HOME or data_dir of this"
+            f" process lead to {self.folder}; give all processes the same absolute data_dir. To change the"
+            f" place, {otherwise}"
+        )
+
+
+def _has_unfinished_runs(folder: Path) -> bool:
+    with closing(Handle(folder)) as handle, handle.use() as connection:
+        statement = (
+            "SELECT 1 FROM jobs_runs WHERE state IN ('waiting', 'running', 'changed') LIMIT 1"
+        )
+        return bool(connection.execute(statement).get)
+
+
+def _named_by(file: BinaryIO) -> Path | None:
+    path = os.pread(file.fileno(), 65_536, 0)
+    return Path(os.fsdecode(path)) if path else None
+
+
+def _state_folder() -> Path:
+    """Return this user's folder for state that outlasts a reboot."""
+    # An exception to the rule that only the command line reads the environment: this is the system's setting.
+    given = Path(os.environ.get("XDG_STATE_HOME", ""))
+    if given.is_absolute():
+        return given / "cachegrid"
+    try:
+        return Path.home() / ".local" / "state" / "cachegrid"
+    except RuntimeError:
+        raise ConfigError(
+            "this user has no home folder; add ?data_dir=/var/lib/… to the URL"
+        ) from None

@@ -1,0 +1,46 @@
+"""Compares the names that stored work and other workers use with those that this code declares. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cache.durable.catalog import Catalog
+from cache.durable.data.queries import Names
+from cache.durable.data.rows import lane_of
+
+
+def mismatches(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
+    """Yield the log event and the text of each orphan and each clash."""
+    lanes = [lane_of(text) for text in names.lanes]
+    origins = {(lane.task, lane.origin) for lane in lanes} | {
+        (task, terms.origin)
+        for offer in names.workers.values()
+        for task, terms in offer.tasks.items()
+    }
+    for task, origin in sorted(origins):
+        own = catalog.tasks[task].origin if task in catalog.tasks else ""
+        if own and origin and own != origin:
+            yield (
+                "name_clash",
+                f"the task {task} is {own}.{task} here, but {origin}.{task} in another process, and either"
+                " may get the other's runs; give them different name=, or the same if the function has moved",
+            )
+    orphans = {
+        (lane.task, lane.version)
+        for lane in lanes
+        if (lane.task not in catalog.tasks or catalog.tasks[lane.task].version < lane.version)
+        and not any(offer.terms(lane) for offer in names.workers.values())
+    }
+    for task, version in sorted(orphans):
+        yield (
+            "unknown_task",
+            f"runs of {task} (version {version}) wait, but no worker declares it; import it, give a renamed"
+            f" task name={task!r}, or cancel them",
+        )
+    for kind in names.kinds:
+        if kind not in catalog.entities:
+            yield (
+                "unknown_entity",
+                f"entities of {kind} are stored, but this code does not declare it; if the class was"
+                f" renamed, write app.entity(…, name={kind!r})",
+            )

@@ -1,1 +1,0 @@
-"""The side that serves a shard: its runs, entities and schedules."""

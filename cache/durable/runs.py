@@ -1,0 +1,200 @@
+"""The handles of stored runs: one run, or all that meet some conditions."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import AsyncIterator, Callable
+from datetime import datetime
+from typing import Final, Generic, TypeVar
+
+from msgspec.structs import replace
+
+from cache.codec import decode_value
+from cache.durable.client import Client
+from cache.durable.config import check_name, instant
+from cache.durable.data.queries import FindRuns, Page, ReadRuns
+from cache.durable.data.requests import Cancel, Once, Purge, Retry, Send, receipt_of
+from cache.durable.data.rows import RunState, StepKind
+from cache.durable.data.tables import unknown_run
+from cache.durable.errors import UnknownRunError, UsageError
+from cache.durable.frames import check_may_await_run
+from cache.durable.session import Session
+from cache.durable.statuses import RunStatus, statuses_of
+from cache.durable.values import PLAIN, Codec, digest_of
+from cache.durable.worker.branch import current_branch, decode_result
+from cache.durable.worker.children import await_result
+from cache.durable.worker.step import Step
+from cache.errors import ConfigError, require
+
+R = TypeVar("R")
+
+PAGE_MAX: Final = 1000
+
+Change = Send | Cancel | Retry | Purge
+
+
+class Run(Generic[R]):
+    """A handle of a recorded call. Any process of the application can get one with `app.run(id)`.
+
+    Each method raises `UnknownRunError` if the run has been removed, see `AppConfig.keep_finished`. Inside
+    another run, `status` raises `UsageError`, and each other method is a step.
+    """
+
+    def __init__(self, session: Session, run_id: str, codec: Codec = PLAIN) -> None:
+        self.id = run_id
+        """The run's key, or else a random id. It begins with "queue::" if the task has a queue."""
+        self._session, self._codec = session, codec
+
+    def __repr__(self) -> str:
+        return f"<Run {self.id}>"
+
+    async def result(self) -> R:
+        """Wait for the end of the run, however long that takes, and return its result.
+
+        Raises:
+            TaskFailedError: its last attempt failed. `__cause__` is that attempt's exception.
+            RunCancelledError: it was cancelled.
+        """
+        check_may_await_run()
+        decode = functools.partial(decode_result, self._codec.decode, f"run {self.id}")
+        result: R
+        if (branch := current_branch("result")) is not None:
+            work = functools.partial(await_result, self.id)
+            result = await branch.step(StepKind.CALL, "result", digest_of(self.id), work, decode)
+        elif (ending := await self._session.running().ending(self.id)).result is not None:
+            result = decode(ending.result)
+        else:
+            raise ending.error()
+        return result
+
+    async def status(self) -> RunStatus:
+        """Return the current state of the run, with its `progress`."""
+        if (branch := current_branch("status")) is not None:
+            raise UsageError(
+                f"the status of a run differs in each replay of {branch.call_id}; await its result instead"
+            )
+        if not (found := statuses_of(await self._session.running().call(ReadRuns([self.id])))):
+            raise unknown_run(self.id)
+        return found[0]
+
+    async def send(self, name: str, value: object = None) -> bool:
+        """Store a signal for `signal(name)`; return False if the run is done or cancelled.
+
+        The run receives each signal once, in the order of sending, even if it waits for it later.
+        `value` is plain data, an instance of a dataclass, model or enum, or a list of one such class.
+        """
+        check_name("name", name)
+        config = self._session.config
+        encoded = Codec.of_value(value).encode(value, f"signal {name}", config.payload_bytes_max)
+        return await self._change(
+            f"send {name}", Send(self.id, name, encoded, config.run_bytes_max)
+        )
+
+    async def cancel(self) -> bool:
+        """Cancel the run; return False if it had ended before.
+
+        A body that has started gets `CancelledError`, and may make steps to clean up. The thread of a
+        blocking task cannot be stopped, and its result is discarded.
+        """
+        return await self._change("cancel", Cancel(self.id))
+
+    async def retry(self) -> bool:
+        """Continue a failed or changed run, which keeps its successful steps; return False for other runs.
+
+        It also returns False for the failed run of a step. Retry that step's workflow instead.
+        """
+        return await self._change("retry", Retry(self.id))
+
+    async def _change(self, name: str, change: Change) -> bool:
+        if (branch := current_branch(name)) is None:
+            return await _apply_once(self._session.running(), change)
+
+        async def work(step: Step) -> None:
+            await step.perform(Once(receipt_of(self.id, branch.operation()), 0.0, change))
+
+        digest = digest_of(self.id, change.value if isinstance(change, Send) else b"")
+        return bool(await branch.step(StepKind.CALL, name, digest, work, decode_value))
+
+
+async def _apply_once(client: Client, change: Change) -> bool:
+    receipt = receipt_of(change.id, client.new_id())
+    return await client.call(Once(receipt, client.config.keep_receipts, change))
+
+
+class Runs:
+    """The runs that meet some conditions, the newest first. `App.runs` creates it.
+
+    `async for` yields the `RunStatus` of each, in pages. The app need not be running.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        *,
+        task: str | None = None,
+        state: str | None = None,
+        key: str | None = None,
+        since: datetime | float | None = None,
+        until: datetime | float | None = None,
+    ) -> None:
+        states = [one.value for one in RunState]
+        require(
+            state is None or state in states, "state", state, f"must be one of {', '.join(states)}"
+        )
+        self._session = session
+        self._query = FindRuns(
+            PAGE_MAX,
+            None if task is None else check_name("task", task),
+            None if state is None else RunState(state),
+            None if key is None else check_name("key", key, length_max=1024),
+            None if since is None else instant("since", since),
+            None if until is None else instant("until", until),
+        )
+
+    async def list(self, limit: int = 100, *, before: int | None = None) -> list[RunStatus]:
+        """Return one page. For the next one, pass the `number` of its last run as `before`."""
+        if type(limit) is not int or not 0 < limit <= PAGE_MAX:
+            raise ConfigError(
+                f"limit={limit!r}: must be 1 to {PAGE_MAX}; `async for` yields all runs"
+            )
+        async with self._session.visit() as client:
+            return statuses_of(await client.call(replace(self._query, limit=limit, before=before)))
+
+    async def __aiter__(self) -> AsyncIterator[RunStatus]:
+        async with self._session.visit() as client:
+            async for page in pages_of(client, self._query):
+                for status in statuses_of(page):
+                    yield status
+
+    async def cancel(self) -> int:
+        """Cancel all unfinished ones; return their number."""
+        return await self._change_all(Cancel)
+
+    async def retry(self) -> int:
+        """Continue all failed and changed ones; return their number."""
+        return await self._change_all(Retry)
+
+    async def purge(self) -> int:
+        """Remove all finished ones now, which also frees their keys; return their number."""
+        return await self._change_all(Purge)
+
+    async def _change_all(self, kind: Callable[[str], Change]) -> int:
+        count = 0
+        async with self._session.visit() as client:
+            async for page in pages_of(client, self._query):
+                calls = [client.call(kind(run.id)) for run in reversed(page.runs)]
+                for outcome in await asyncio.gather(*calls, return_exceptions=True):
+                    if isinstance(outcome, BaseException) and not isinstance(
+                        outcome, UnknownRunError
+                    ):
+                        raise outcome
+                    count += outcome is True
+        return count
+
+
+async def pages_of(client: Client, query: FindRuns) -> AsyncIterator[Page]:
+    """Yield all pages of a query."""
+    while (page := await client.call(query)).runs:
+        yield page
+        query = replace(query, before=page.runs[-1].seq)

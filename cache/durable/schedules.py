@@ -1,0 +1,102 @@
+"""`Schedules`: lists the cron schedules, and adds, pauses and removes them at run time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any
+
+from cache.durable.client import Client
+from cache.durable.config import check_name
+from cache.durable.cron import Schedule
+from cache.durable.data.duties import AddSchedule, PauseSchedule, RemoveSchedule, next_tick
+from cache.durable.data.queries import ReadDuties, ReadRuns
+from cache.durable.data.rows import ScheduleRecord
+from cache.durable.runs import PAGE_MAX
+from cache.durable.session import Session
+from cache.durable.statuses import RunStatus, ScheduleStatus, statuses_of
+from cache.durable.tasks import BaseTask
+from cache.errors import require
+
+
+class Schedules:
+    """The schedules of an application, as `app.schedules`. No method is a step, and each can be repeated."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    async def add(
+        self,
+        name: str,
+        when: str,
+        task: BaseTask[..., Any],  # Any: its result is not used.
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        *,
+        tz: str = "UTC",
+    ) -> None:
+        """Submit `task` with these arguments at each tick, by the rules of `App.cron`.
+
+        It replaces an added schedule of the same name. The id of each run is `name::TIME`.
+
+        Raises:
+            ConfigError: the expression or the zone is unknown, or `App.cron` declares this name.
+            CodecError: an argument cannot be stored.
+        """
+        require(isinstance(task, BaseTask), "task", task, "must be declared with @app.task")
+        require(isinstance(args, list | tuple), "args", args, "must be a list or a tuple")
+        schedule, limit = Schedule.parse(when, tz), self._session.config.payload_bytes_max
+        arguments = task._spec.signature.encode(tuple(args), kwargs or {}, limit)
+        record = ScheduleRecord(
+            check_name("name", name), task.name, schedule.when, tz, 0.0, arguments=arguments
+        )
+        async with self._session.visit() as client:
+            await client.call(AddSchedule(record))
+
+    async def pause(self, name: str) -> bool:
+        """Stop the ticks of any schedule, also across deploys; return False if there is none of this name."""
+        async with self._session.visit() as client:
+            return await client.call(PauseSchedule(check_name("name", name), is_paused=True))
+
+    async def resume(self, name: str) -> bool:
+        """Undo `pause`, without the ticks that it skipped; return False if there is none of this name."""
+        async with self._session.visit() as client:
+            return await client.call(PauseSchedule(check_name("name", name), is_paused=False))
+
+    async def remove(self, name: str) -> bool:
+        """Remove a schedule; return False if there is none of this name.
+
+        Raises:
+            ConfigError: `App.cron` declares it.
+        """
+        async with self._session.visit() as client:
+            return await client.call(RemoveSchedule(check_name("name", name)))
+
+    async def list(self) -> list[ScheduleStatus]:
+        """Return the schedules that were added, or that a worker has ever declared, by name."""
+        async with self._session.visit() as client:
+            return await describe_schedules(client, (await client.call(ReadDuties())).schedules)
+
+
+async def describe_schedules(client: Client, records: list[ScheduleRecord]) -> list[ScheduleStatus]:
+    """Return the status of each schedule."""
+    ids, runs = [one.run for one in records if one.run], dict[str, RunStatus]()
+    for start in range(0, len(ids), PAGE_MAX):
+        page = await client.call(ReadRuns(ids[start : start + PAGE_MAX]))
+        runs.update({status.id: status for status in statuses_of(page)})
+    return [
+        ScheduleStatus(
+            name=one.name,
+            task=one.task,
+            when=one.when,
+            zone=one.zone,
+            is_paused=one.is_paused,
+            next=next_tick(one),
+            last=runs.get(one.run),
+            last_at=datetime.fromisoformat(one.run.rpartition("::")[2]).timestamp()
+            if one.run
+            else None,
+            missed=one.missed,
+        )
+        for one in records
+    ]

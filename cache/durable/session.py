@@ -1,0 +1,55 @@
+"""`Session`: connects the tasks, handles and entities of an `App` to its client, while the app runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
+
+from cache.durable.client import Client
+from cache.durable.config import AppConfig
+from cache.durable.databases.base import Location
+from cache.errors import ClosedError, WrongLoopError
+
+
+class Session:
+    """The connection of one `App` in this process. `client` is None unless the app is running."""
+
+    def __init__(self, config: AppConfig, location: Location) -> None:
+        self.config, self.location = config, location
+        self.client: Client | None = None
+        self.locks: WeakValueDictionary[tuple[Client, str], asyncio.Lock] = WeakValueDictionary()
+        """Lets one call of this process at a time request the lock of each entity."""
+
+    def running(self) -> Client:
+        """Return the client, or raise if this code cannot use it."""
+        client = self.client
+        if client is None or client.has_stopped:
+            raise ClosedError(
+                "the app is not running in this process; use it inside `async with app:`, or through SyncApp"
+            )
+        if client.loop is not asyncio.get_running_loop():
+            raise WrongLoopError(
+                "the app runs on another event loop; use SyncApp(app), as in jobs.submit(task, …)."
+                " In async code, write `await asyncio.to_thread(jobs.submit, task, …)`"
+            )
+        return client
+
+    @asynccontextmanager
+    async def visit(self) -> AsyncIterator[Client]:
+        """Yield the client if the app runs on this loop, and otherwise one that ends with the block."""
+        client = self.client
+        if (
+            client is not None
+            and not client.has_stopped
+            and client.loop is asyncio.get_running_loop()
+        ):
+            yield client
+            return
+        database = await self.location.open(self.config, is_worker=False, may_create=False)
+        client = Client(database, self.config)
+        try:
+            yield client
+        finally:
+            await client.close()

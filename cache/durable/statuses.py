@@ -1,0 +1,183 @@
+"""Describes stored work for operators. A status shows errors, but no arguments, results or state."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import astuple
+
+from cache.durable.data.queries import Page
+from cache.durable.data.rows import Row, RunState, StepKind, StepRecord, Why, lane_of
+
+WAITS: Final = {
+    Why.QUEUE: "for a free slot",
+    Why.DELAY: "for a set time",
+    Why.SLEEP: "for a set time",
+    Why.SIGNAL: "for a signal",
+    Why.RETRY: "for the next try",
+    Why.RUN: "for another run",
+    Why.CODE: "for a worker that knows the task and its version",
+    Why.WORKER: "for a free slot in a worker that on= selects",
+}
+"""Each reason, as the end of the sentence "The run waits …"."""
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The arguments of a run's latest call of `progress`."""
+
+    done: float
+    total: float | None
+    text: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunStatus:
+    """The state of one run. Instants are seconds since the Unix epoch."""
+
+    id: str
+    number: int
+    """Orders the runs by their submission."""
+    task: str
+    state: RunState
+    why: Why | None
+    """The reason for which a waiting run waits."""
+    until: float | None
+    """The instant at which a waiting run continues by itself, if there is one."""
+    signals: tuple[str, ...]
+    """The names of the signals for which it waits."""
+    progress: Progress | None
+    step: str | None
+    """The name of the step that a workflow is making."""
+    is_cleaning_up: bool
+    """Whether it was cancelled, and its body has yet to end."""
+    failures: int
+    """Number of failed attempts."""
+    error: str | None
+    """The exception of the last failed attempt, or the difference that a changed run has found."""
+    traceback: str | None
+    """That of the exception, with its root cause."""
+    code: int | None
+    """A hash of the task's source at the last failed attempt. `Task.code` has the current one."""
+    member: str | None
+    """The worker that executed it last."""
+    submitted: float
+    ended: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptStatus:
+    """One try of a step."""
+
+    started: float
+    ended: float
+    member: str
+    error: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepStatus:
+    """One line in the timeline of a run."""
+
+    place: str
+    kind: StepKind
+    name: str
+    state: RunState
+    until: float | None
+    attempts: tuple[AttemptStatus, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleStatus:
+    """The progress of one cron schedule."""
+
+    name: str
+    task: str
+    when: str
+    zone: str
+    is_paused: bool
+    next: float | None
+    """The first tick that has not been submitted. It lies in the past if no worker runs.
+
+    It is None if the schedule is paused, or the code no longer declares it.
+    """
+    last: RunStatus | None
+    """The run of the latest tick, while it is remembered."""
+    last_at: float | None
+    """The time of that tick."""
+    missed: int
+    """Number of ticks that the last one replaced."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SingletonStatus:
+    """The latest start of one singleton."""
+
+    name: str
+    member: str
+    since: float
+    error: str | None
+    """The exception that ended its previous call."""
+
+
+def statuses_of(page: Page) -> list[RunStatus]:
+    """Describe the runs of a page."""
+    return [_status(run, page) for run in page.runs]
+
+
+def _status(run: Row, page: Page) -> RunStatus:
+    details, is_waiting = run.details, run.state is RunState.WAITING
+    failure = None if run.state is RunState.DONE else details.failure
+    error = failure and f"{'its clean-up failed: ' * details.is_cancelled}{failure}"
+    return RunStatus(
+        id=run.id,
+        number=run.seq,
+        task=run.task,
+        state=run.state,
+        why=_why(run, page) if is_waiting else None,
+        until=details.until if is_waiting and (details.until or 0.0) > page.now else None,
+        signals=details.signals if is_waiting else (),
+        progress=details.progress and Progress(*astuple(details.progress)),
+        step=details.step or None,
+        is_cleaning_up=details.is_cancelled and not run.kept,
+        failures=details.failures,
+        error=details.difference or error,
+        traceback=failure and f"{failure.trace}{failure}",
+        code=details.code or None,
+        member=details.member or None,
+        submitted=run.submitted,
+        ended=run.ended,
+    )
+
+
+def _why(run: Row, page: Page) -> Why:
+    if run.due is None or run.due > page.now:
+        return run.details.why
+    lane = lane_of(run.lane)
+    known = [terms for offer in page.workers.values() if (terms := offer.terms(lane))]
+    if page.workers and not known:
+        return Why.CODE
+    return Why.WORKER if lane.on or any(terms.on for terms in known) else Why.QUEUE
+
+
+def timeline_of(steps: Mapping[str, StepRecord]) -> list[StepStatus]:
+    """Describe the steps of a run in order."""
+    places = sorted(steps, key=lambda place: [int(number) for number in place.split("/")])
+    return [_step_status(place, steps[place]) for place in places]
+
+
+def _step_status(place: str, step: StepRecord) -> StepStatus:
+    state = RunState.WAITING
+    if step.has_ended:
+        state = RunState.DONE if step.failure is None else RunState.FAILED
+    return StepStatus(
+        place=place,
+        kind=step.kind,
+        name=step.name,
+        state=state,
+        until=None if step.has_ended or step.until == math.inf else step.until,
+        attempts=tuple(AttemptStatus(*astuple(one)) for one in step.attempts),
+    )

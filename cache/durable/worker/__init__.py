@@ -1,0 +1,1 @@
+"""The execution of runs, ticks and singletons in one process."""

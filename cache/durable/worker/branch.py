@@ -1,0 +1,499 @@
+"""`Branch`: numbers the steps of a run, compares them with the records, and runs the new ones."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, Final, NoReturn, TypeVar
+
+from xxhash import xxh3_128_hexdigest
+
+from cache.durable.catalog import TaskSpec, backoff
+from cache.durable.data.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
+from cache.durable.data.transitions import steps_to_repeat
+from cache.durable.errors import TooLargeError, UsageError
+from cache.durable.frames import CURRENT, Frame, Stepless, Turn, turn_error
+from cache.durable.values import PACKAGE, Failure, digest_of, message_of, outage_behind
+from cache.durable.worker.calls import attempt_task
+from cache.durable.worker.execution import Changed, Execution, Mode, Outcome, Restarted, Wait
+from cache.durable.worker.step import Step
+from cache.errors import CodecError
+
+# Any: the results of the application's functions, in this whole module.
+
+T = TypeVar("T")
+
+DEPTH_MAX: Final = 64
+"""Number of levels to which steps may nest. Each level takes several frames of Python's stack."""
+
+REJECTIONS_MAX: Final = 10
+"""Number of rejected steps at which a branch counts as a loop. Nested handlers request fewer."""
+
+Work = Callable[[Step], Awaitable[bytes | Failure | None]]
+"""Does the work of a step and returns its outcome, or None if `Step.perform` has recorded that."""
+
+Decode = Callable[[bytes], Any]
+"""Decodes the result of a step. `Branch.step` calls it, because in `App.check` the last recorded step
+never returns to its caller, and its result must be checked too.
+"""
+
+
+async def execute(execution: Execution) -> Outcome:
+    """Run the body of an execution in the current task."""
+    try:
+        args, kwargs = execution.spec.signature.decode(execution.arguments)
+    except CodecError as error:
+        # A failure would end the clean-up of a cancelled run, which other code can still make.
+        outage = outage_behind(error) if execution.mode is Mode.FORWARD else None
+        return outage or Changed(str(error))
+    root = Branch(execution, "", 0)
+    try:
+        return await root.invoke(execution.spec, args, kwargs)
+    except Exception as error:  # noqa: BLE001  # The root of the application's code.
+        execution.note_failure(root.next_place, failure := Failure.of(error))
+        return failure
+
+
+class Branch(Frame):
+    """Numbers the steps that one asyncio task makes in one body.
+
+    Args:
+        place: the place of the enclosing step, or of a `gather`'s branch; empty for the run's own body.
+        origin: the file and line of the `gather` that started this branch's task.
+        limits: the timeouts of the enclosing bodies, each with the mode in which it began.
+    """
+
+    __slots__ = (
+        "_cancellations",
+        "_count",
+        "_depth",
+        "_enclosing",
+        "_is_interrupted",
+        "_limits",
+        "_mark",
+        "_origin",
+        "_prefix",
+        "_rejections",
+        "_task",
+        "execution",
+    )
+
+    def __init__(
+        self,
+        execution: Execution,
+        place: str,
+        depth: int,
+        origin: str = "",
+        *,
+        enclosing: Step | None = None,
+        limits: tuple[tuple[asyncio.Timeout, Mode], ...] = (),
+    ) -> None:
+        self.execution = execution
+        super().__init__(self.id_of(place), execution.run.token, execution.lane.version, execution)
+        self._prefix, self._depth, self._origin = place and f"{place}/", depth, origin
+        self._enclosing, self._limits = enclosing, limits
+        task = asyncio.current_task()
+        assert task is not None
+        self._task = task
+        self._count = self._rejections = 0
+        self._cancellations = task.cancelling()
+        """Number of the task's cancellations before this branch began. A clean-up step begins after one."""
+        self._is_interrupted = False
+        """Whether a cancellation has left a step without an outcome."""
+        self._mark = execution.host.turns.mark()
+        """The turn of the event loop in which this branch began, or its last step ended."""
+        execution.next_places.add(self.next_place)
+
+    @property
+    def _has_waited(self) -> bool:
+        """Whether this branch has yielded since its start or its last `step`. A `gather` yields too.
+
+        A replay can be cancelled in such a wait, so the next step needs a record before it begins.
+        Otherwise the clean-up would not undo that step, or would repeat it with another id.
+        """
+        return self._mark != self.execution.host.turns.count
+
+    @property
+    def _is_check_complete(self) -> bool:
+        """Whether `App.check` has compared all recorded steps of this body.
+
+        The body must stop then, because its remaining code may have effects. A branch of a `gather`
+        continues, because its parent may have further steps.
+        """
+        execution = self.execution
+        return (
+            execution.mode is Mode.REPLAY
+            and not execution.is_cancelled
+            and (self.is_root or self._enclosing is not None)
+            and self.next_place not in execution.steps
+        )
+
+    @property
+    def is_root(self) -> bool:
+        """Whether this is the run's own body."""
+        return not self._depth
+
+    @property
+    def next_place(self) -> str:
+        """The place of the step that this branch makes next."""
+        return f"{self._prefix}{self._next_number}"
+
+    @property
+    def _next_number(self) -> int:
+        # The cancellation reaches the task of a `gather`'s branch one turn after its run.
+        if self.execution.mode is Mode.CLEANUP and self._task.cancelling() > self._cancellations:
+            return max(self._count, CLEANUP_OFFSET) + 1
+        return self._count + 1
+
+    def delegates(self, spec: TaskSpec) -> bool:
+        """Return whether the next step, a call of `spec`, is a run of its own.
+
+        A step that older code has begun ends in the same way, or its work would be repeated.
+        """
+        steps, place = self.execution.steps, self.next_place
+        if (record := steps.get(place)) is not None and record.run:
+            return True
+        return spec.is_limited and not steps.has_below(place)
+
+    def id_of(self, place: str) -> str:
+        """Return the `call_id` of the step at `place`, or of the run if that is empty."""
+        run = self.execution.run
+        own, generation = run.details.call_id or run.id, run.details.generation
+        own = f"{own}~{generation}" if generation else own
+        return f"{own}/{place}" if place else own
+
+    def operation(self) -> str:
+        """Return the id of the latest step's request. It differs for a later run that gets the same key."""
+        name = f"{self.id_of(f'{self._prefix}{self._count}')} {self.execution.run.submitted!r}"
+        return xxh3_128_hexdigest(name.encode())[:24]
+
+    async def invoke(
+        self, spec: TaskSpec, args: tuple[object, ...], kwargs: Mapping[str, object]
+    ) -> bytes:
+        """Run one attempt of a task as the body of this branch; return its encoded result."""
+        execution = self.execution
+        frame: Frame = self
+        # A task that has recorded steps had no `on=`, or was async, in older code.
+        if self.is_root and spec.on is not None and not execution.steps:
+            frame = Stepless(self.call_id, self.token, self.version, execution)
+        if execution.mode is Mode.REPLAY and not spec.is_async:
+            await self._hold()  # This function would do its whole work.
+        codec = spec.signature.result  # It may raise, which must come before the body's effects.
+        result = await attempt_task(spec, args, kwargs, frame, execution.host.threads, self._track)
+        return codec.encode(
+            result, f"the result of {spec.name}", execution.config.payload_bytes_max
+        )
+
+    @contextmanager
+    def _track(self, limit: asyncio.Timeout) -> Iterator[None]:
+        """Let the steps know the timeout of this branch's body."""
+        self._limits += ((limit, self.execution.mode),)
+        self.execution.limits[limit] = None
+        try:
+            yield
+        finally:
+            del self.execution.limits[limit]
+
+    async def step(
+        self, kind: StepKind, name: str, digest: int, work: Work, decode: Decode = bytes
+    ) -> Any:
+        """Return the recorded result of the next step, or raise its error. Run it first if it has neither."""
+        execution = self.execution
+        place, record = await self._next(kind, name, digest)
+        if not record.has_ended:
+            is_call = execution.is_cleanup and kind in (StepKind.CALL, StepKind.TURN)
+            try:
+                with execution.cleanup_call() if is_call else nullcontext():
+                    record = await self._make(place, record, work)
+            except asyncio.CancelledError:
+                self._is_interrupted = True
+                raise
+        self._mark = execution.host.turns.mark()
+        result = None if record.result is None else decode(record.result)
+        if self._is_check_complete:
+            await self._hold()
+        if record.failure is not None:  # The first pass raises the same exception as a replay.
+            raise record.failure.rebuild()
+        return result
+
+    async def _make(self, place: str, record: StepRecord, work: Work) -> StepRecord:
+        execution = self.execution
+        has_waited = self._has_waited and execution.mode is Mode.FORWARD
+        if execution.mode is Mode.REPLAY and not (
+            execution.steps.has_below(place) and not record.run
+        ):
+            await self._hold()  # A step that has recorded steps of its own is replayed.
+        await execution.settle()
+        await execution.resume()
+        await self._keep_previous_failure()
+        step, execution.step = Step(execution, place, record), record.name
+        if has_waited or execution.mode is Mode.CLEANUP:
+            # See `_has_waited`. The replay of a clean-up also needs this record: it must find the
+            # cancellation, and must detect it if it cleans up in another way.
+            await step.commit()
+        outcome = await work(step)
+        if execution.mode is Mode.REPLAY:
+            await self._hold()  # Otherwise the body could end without its clean-up.
+        if outcome is not None:
+            await step.end(outcome)
+        execution.step = ""
+        await execution.resume()  # A timeout may have ended the step while it was parked.
+        return step.record
+
+    async def _keep_previous_failure(self) -> None:
+        """Record that a new step follows a failure, which no later attempt may then repeat.
+
+        The new step may undo earlier ones, and a timeout or a crash may leave it without a record.
+        """
+        execution, place = self.execution, f"{self._prefix}{self._count - 1}"
+        if (previous := execution.steps.get(place)) is None or previous.is_followed:
+            return
+        inner = execution.steps.below(place) if previous.kind is StepKind.GATHER else {}
+        if any(one.failure is not None for one in (previous, *inner.values())):
+            previous.is_followed = True
+            execution.save(place, previous)
+            await execution.commit()
+
+    async def _next(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
+        """Return the place and the record of the next step, after checking that it may be made.
+
+        A rejection does not yield, so a loop that catches it would block the event loop endlessly. Such a
+        loop fails its run. It is slowed down if it also catches `CancelledError`.
+        """
+        execution = self.execution
+        if asyncio.current_task() is not self._task:
+            misuse = UsageError(
+                f"{name} is a step of run {execution.run.id}, but runs in another asyncio task, where a"
+                " replay cannot find it; use cache.durable.gather instead of asyncio's gather, tasks or"
+                " wait_for, and make steps outside to_thread"
+            )
+            # `asyncio.wait` would hide the error, and the body would continue without this step.
+            if execution.is_under_way and execution.mode is Mode.FORWARD:
+                self._task.get_loop().call_soon_threadsafe(execution.halt, Failure.of(misuse))
+            raise misuse
+        try:
+            return self._advance(kind, name, digest)
+        except (TooLargeError, UsageError, asyncio.CancelledError) as error:
+            self._rejections += 1
+            if self._rejections >= REJECTIONS_MAX:
+                if isinstance(error, Exception):
+                    execution.halt(Failure.of(error))
+                await asyncio.sleep(1)
+            raise
+
+    def _advance(self, kind: StepKind, name: str, digest: int) -> tuple[str, StepRecord]:
+        execution = self.execution
+        execution.check()
+        self._check_not_interrupted(name)
+        place, self._count = self.next_place, self._next_number
+        execution.next_places.discard(place)
+        execution.next_places.add(self.next_place)
+        if (record := execution.steps.get(place)) is None:
+            self._check_count_and_depth(digest if kind is StepKind.GATHER else 0)
+            if self._enclosing is not None and self._enclosing.place not in execution.steps:
+                self._enclosing.save()  # Otherwise other code could take over its inner steps.
+            return place, StepRecord(kind, name, digest)
+        if (record.kind, record.name, record.digest) != (kind, name, digest):
+            was = (
+                f"{record.name}, not {name}"
+                if record.name != name
+                else f"{name} with other arguments"
+            )
+            self.stop(Changed(f"step {place} was {was} ({_location() or self._origin})"))
+        execution.note_replay()
+        return place, record
+
+    def _check_not_interrupted(self, name: str) -> None:
+        """Reject steps that depend on a timeout, because a replay would not take the same path."""
+        self._check_in_time()
+        if self._is_interrupted and self.execution.mode is not Mode.CLEANUP:
+            if self._task.cancelling():
+                raise asyncio.CancelledError
+            raise UsageError(
+                f"{name} follows a step that asyncio.timeout interrupted, which a replay cannot repeat;"
+                " give that task a timeout= instead"
+            )
+
+    def _check_in_time(self) -> None:
+        """Raise if a timeout has expired. One that began before the cancellation stops no clean-up."""
+        if any(limit.expired() and mode is self.execution.mode for limit, mode in self._limits):
+            raise asyncio.CancelledError
+
+    def _check_count_and_depth(self, branches: int) -> None:
+        """Reject a `gather` before its first branch, if its branches would leave no step for its results."""
+        run_id, limit = self.execution.run.id, self.execution.config.steps_max
+        if len(self.execution.steps) + branches + bool(branches) >= limit:
+            raise TooLargeError(
+                f"run {run_id} would exceed steps_max={limit:,} steps; use task.map(items), or begin again"
+                " with `return await restart(…)`"
+            )
+        if self._depth >= DEPTH_MAX:
+            raise TooLargeError(f"steps of run {run_id} nest over {DEPTH_MAX} deep; use a loop")
+
+    async def _hold(self) -> NoReturn:
+        """Wait for a cancellation, because a mere replay gives no step an outcome."""
+        self.execution.limit_replay()
+        await self.execution.wait(Wait(Why.QUEUE), asyncio.Event().wait)
+        raise AssertionError("nothing sets the event")
+
+    def stop(self, outcome: Changed | Restarted) -> NoReturn:
+        """End the execution with this outcome."""
+        self.execution.halt(outcome)
+        raise asyncio.CancelledError
+
+    async def call(
+        self,
+        spec: TaskSpec,
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+        elsewhere: Callable[[bytes, Step], Awaitable[bytes | Failure]] | None = None,
+    ) -> Any:
+        """Call a task as a step: here, or through `elsewhere`. Only that stores its arguments."""
+        limit = math.inf if elsewhere is None else self.execution.config.payload_bytes_max
+        arguments = spec.signature.encode(args, kwargs, limit)
+        work = partial(elsewhere or partial(self._attempts, spec), arguments)
+        decode = partial(decode_result, spec.signature.result.decode, spec.name)
+        return await self.step(StepKind.CALL, spec.name, digest_of(arguments), work, decode)
+
+    async def _attempts(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
+        execution, record, clock = self.execution, step.record, self.execution.client.clock
+        while True:
+            if record.until is not None and execution.mode is not Mode.REPLAY:
+                await execution.pause(Why.RETRY, record.until)
+                await execution.resume()  # The last attempt may have timed out while it was parked.
+                step.started = clock.wall()
+            outcome = await self._attempt(spec, arguments, step)
+            if isinstance(outcome, bytes):
+                return outcome
+            record.failures += 1
+            if outcome.is_final or record.failures > spec.retries or execution.mode is Mode.REPLAY:
+                return outcome
+            record.attempts = step.attempts(outcome)
+            pause = backoff(spec.backoff, record.failures, execution.client.rng)
+            record.until = clock.wall() + max(pause, outcome.retry_after)
+            for place in steps_to_repeat(execution.steps.below(step.place), f"{step.place}/"):
+                execution.save(place, None)
+            await step.commit()
+
+    async def _attempt(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:
+        """Call a step's function once. It cannot hide a cancellation or a timeout from its caller."""
+        execution = self.execution
+        mode, requests, body = execution.mode, self._task.cancelling(), None
+        try:
+            execution.check()
+            # Each attempt gets a copy. A change to the caller's objects would be missing in a replay.
+            args, kwargs = spec.signature.decode(arguments)
+            depth, limits = self._depth + 1, self._limits
+            body = Branch(execution, step.place, depth, self._origin, enclosing=step, limits=limits)
+            outcome: bytes | Failure = await body.invoke(spec, args, kwargs)
+        except Exception as error:  # noqa: BLE001  # The root of the application's code.
+            outcome = Failure.of(error)
+            if body is None and isinstance(error, CodecError):
+                outcome = outage_behind(error) or outcome
+            if body is not None:
+                execution.note_failure(body.next_place, outcome)
+        finally:
+            if body is not None:
+                execution.next_places.discard(body.next_place)
+        # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
+        if execution.mode is not mode and self._task.cancelling() > requests:
+            raise asyncio.CancelledError
+        self._check_in_time()
+        return outcome
+
+    async def gather(self, coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
+        """Run coroutines concurrently, each in its own branch. Raise the first error after all have ended."""
+        execution, origin = self.execution, _location() or self._origin
+        place, record = await self._next(StepKind.GATHER, "gather", len(coroutines))
+        if is_new := not record.has_ended:
+            record.result = b""
+            execution.save(place, record)
+        errors: dict[int, Exception | SystemExit] = {}
+        left = len(coroutines)
+        # The branches begin only in the next turn of the event loop.
+        execution.next_places.update(f"{place}/{number}/1" for number in range(left))
+
+        async def run(number: int) -> Any:
+            branch = Branch(
+                execution, f"{place}/{number}", self._depth + 1, origin, limits=self._limits
+            )
+            branch.calls = self.calls
+            CURRENT.set(branch)
+            try:
+                return await coroutines[number]
+            except (Exception, SystemExit) as error:  # noqa: BLE001  # The parent raises it.
+                errors[number] = error
+                if execution.mode is Mode.REPLAY and isinstance(error, Exception):
+                    execution.note_failure(branch.next_place, Failure.of(error))
+            finally:  # A gather records no outcome, so a replay would repeat the interrupted step.
+                self._is_interrupted |= branch._is_interrupted
+                execution.next_places.discard(branch.next_place)
+
+        def count_end(_: object) -> None:
+            nonlocal left
+            left -= 1
+            if left:  # The parent takes the place of the last branch.
+                execution.add_active(-1)
+
+        try:
+            if is_new and execution.mode is not Mode.REPLAY:
+                if self._has_waited:
+                    await execution.commit()
+                await self._keep_previous_failure()
+            execution.add_active(max(0, left - 1))
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(run(number)) for number in range(left)]
+                for task in tasks:
+                    task.add_done_callback(count_end)
+        except asyncio.CancelledError:
+            self._is_interrupted = True
+            raise
+        execution.check()
+        if self._is_check_complete:
+            await self._hold()
+        if errors:
+            raise errors[min(errors)]
+        return [task.result() for task in tasks]
+
+
+def current_branch(name: str) -> Branch | None:
+    """Return the branch of the current run, if there is one. Raise inside a turn, which cannot do `name`."""
+    frame = CURRENT.get()
+    if isinstance(frame, Turn):
+        raise turn_error(frame, name)
+    return frame if isinstance(frame, Branch) else None
+
+
+def require_branch(name: str, otherwise: str) -> Branch:
+    """Return the branch of the current run, or raise a `UsageError` that recommends `otherwise`."""
+    if (branch := current_branch(name)) is None:
+        raise UsageError(
+            f"{name} is a step, and works only in an async task without on= that was submitted; submit the"
+            f" task instead of calling it, or use {otherwise}"
+        )
+    return branch
+
+
+def decode_result(decode: Callable[[bytes], T], name: str, result: bytes) -> T:
+    """Decode the result of the call `name`. If it is a step's and does not fit, stop the run as changed."""
+    try:
+        return decode(result)
+    except CodecError as error:
+        if isinstance(branch := CURRENT.get(), Branch):
+            branch.stop(Changed(f"the recorded result of {name}: {message_of(error)}"))
+        raise
+
+
+def _location() -> str:
+    """Return the file and line at which the application's code has called this package; "" if it has not."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_filename.startswith(PACKAGE):
+        # These two functions start a body or a branch. None of its code lies beyond them.
+        if frame.f_code.co_qualname.startswith(("Execution.conclude", "Branch.gather.<locals>")):
+            return ""
+        frame = frame.f_back
+    return "" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -1,0 +1,107 @@
+"""The steps that wait for other runs: a result, a call that is a run of its own, and `map`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+import msgspec
+
+from cache.durable.data.holding import Abandon, Await
+from cache.durable.data.requests import Submit
+from cache.durable.data.rows import Ending, Reported, Why, ending_name
+from cache.durable.values import Failure, digest_of
+from cache.durable.worker.execution import Wait
+from cache.durable.worker.step import Step
+
+MAP_WINDOW: Final = 2000
+"""Unfinished runs of one `map`. Other work then waits behind no more, and a cancellation stays short."""
+
+MAP_PAGE: Final = 200
+"""Runs that one transaction submits."""
+
+MakeSubmit = Callable[[bytes, str], Submit]
+"""Builds a submission from its arguments and the place of its step."""
+
+_ENDINGS: Final = msgspec.msgpack.Decoder(Ending)
+
+
+async def await_result(run_id: str, step: Step) -> bytes | Failure:
+    """Return the outcome of any run."""
+    ending = await _await_one(step, ending_name(step.place, digest_of(run_id)), run_id)
+    return Failure.of(ending.error()) if ending.result is None else ending.result
+
+
+async def delegate(make: MakeSubmit, arguments: bytes, step: Step) -> bytes | Failure:
+    """Make the call of a step in a run of its own, which ends if the step is cancelled or times out."""
+    submit = make(arguments, step.place)
+    step.record.run = step.record.run or submit.id
+    return _outcome(await _await_one(step, ending_name(step.place, step.record.digest), submit))
+
+
+async def _await_one(step: Step, name: str, target: Submit | str) -> Ending:
+    execution = step.execution
+    if not execution.mail.has(name):
+        step.save()
+        with _abandoning(step):
+            await execution.wait_for(execution.send(Await(*step.fence, {name: target})))
+            await execution.wait_for_mail(Wait(Why.RUN), name)
+    execution.check()
+    return _ENDINGS.decode(step.receive(name))
+
+
+async def map_calls(make: MakeSubmit, calls: Sequence[bytes], step: Step) -> bytes | Failure:
+    """Make each call in a run of its own; return all results, or the first failure after all have ended.
+
+    The endings stay mail until the step succeeds. So a replay or a retry repeats only the calls without one.
+    """
+    execution, mail = step.execution, step.execution.mail
+    names = [ending_name(f"{step.place}/{n}", digest_of(call)) for n, call in enumerate(calls)]
+    left, open_names = deque(n for n, name in enumerate(names) if not mail.has(name)), set[str]()
+    step.save()
+    with _abandoning(step):
+        while left or open_names:
+            execution.progress = Reported(len(names) - len(left) - len(open_names), len(names))
+            if left and len(open_names) + MAP_PAGE <= MAP_WINDOW:
+                page: dict[str, Submit | str] = {
+                    names[n]: make(calls[n], f"{step.place}/{n}")
+                    for n in (left.popleft() for _ in range(min(MAP_PAGE, len(left))))
+                }
+                open_names.update(page)
+                await execution.wait_for(execution.send(Await(*step.fence, page)))
+            else:
+                await execution.wait_for_mail(Wait(Why.RUN), None)
+            open_names = {name for name in open_names if not mail.has(name)}
+    execution.check()
+    execution.progress = Reported(len(names), len(names))
+    outcomes = [_outcome(_ENDINGS.decode(mail.oldest(name).value)) for name in names]
+    failed = [n for n, outcome in enumerate(outcomes) if isinstance(outcome, Failure)]
+    for number in failed:
+        step.receive(names[number])
+    if failed:
+        return outcomes[failed[0]]
+    step.clears = True
+    for name in names:
+        mail.take(name)
+    return msgspec.msgpack.encode(outcomes)
+
+
+def _outcome(ending: Ending) -> bytes | Failure:
+    """Return the outcome of a call as if it had been made in its workflow."""
+    return (
+        ending.result if ending.result is not None else ending.failure or Failure.of(ending.error())
+    )
+
+
+@contextmanager
+def _abandoning(step: Step) -> Iterator[None]:
+    try:
+        yield
+    except asyncio.CancelledError:
+        execution = step.execution
+        if not execution.has_ended:  # The replay of a halted execution still needs the runs.
+            execution.send(Abandon(execution.run.seq, execution.run.token, f"{step.place}/"))
+        raise

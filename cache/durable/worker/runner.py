@@ -1,0 +1,241 @@
+"""`Runner`: executes the runs that a worker has claimed, and records how each of them ends."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from contextvars import Context
+from functools import partial
+from typing import Final
+
+from cache.durable.catalog import Catalog, backoff
+from cache.durable.client import Client
+from cache.durable.data import holding
+from cache.durable.data.claims import Room
+from cache.durable.data.look import News
+from cache.durable.data.operation import Operation
+from cache.durable.data.rows import Offer, Reported, Row, Why
+from cache.durable.values import Failure
+from cache.durable.worker.branch import execute
+from cache.durable.worker.execution import (
+    Changed,
+    Evicted,
+    Execution,
+    LoopTurns,
+    Mode,
+    Outcome,
+    Restarted,
+)
+from cache.durable.worker.threads import StartThread, Threads
+from cache.logs import GuardedLogger
+
+logger = GuardedLogger(__name__)
+
+PARKED_MAX: Final = 1000
+"""Waiting runs that stay in a worker's memory. Beyond it, the one that has waited longest is replayed later."""
+
+NOTE_INTERVAL: Final = 0.25
+"""Seconds between two writes of a run's progress."""
+
+
+class Runner:
+    """The `Host` of one worker's executions. It rings the client's bell when a slot has become free."""
+
+    def __init__(self, client: Client, catalog: Catalog, offer: Offer, start: StartThread) -> None:
+        config, on_room = client.config, client.bell.ring
+        self.client, self.turns, self.threads = (
+            client,
+            LoopTurns(),
+            Threads(config.threads_max, on_room, start),
+        )
+        self.executions: dict[tuple[int, int], Execution] = {}
+        """Those that have not ended, by the `seq` and the token of their run."""
+        self.active: dict[Execution, tuple[Reported | None, str]] = {}
+        """Those that have a slot, each with the progress and the step that are stored."""
+        self.tasks: dict[asyncio.Task[None], str] = {}
+        """The bodies, each with the name of its task. One that swallows its cancellation stays."""
+        self.ended_count = 0
+        self._catalog, self._offer, self._on_room = catalog, offer, on_room
+        bodies, threads = config.bodies_max, config.threads_max
+        self._room = Room(bodies, bodies, 1, threads, dict(config.resources))
+        self._parked: dict[Execution, float] = {}
+        """Those that could leave memory, each with the instant at which its wait ends."""
+        self._early_news: dict[Execution, list[News]] = {}
+        """The news for those whose records are still being read."""
+        self._lines: defaultdict[str | None, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """Lets one run of each queue at a time request a place, when its wait has ended."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def room(self) -> Room:
+        """Return the runs that could start now."""
+        room = self._room
+        threads = min(room.threads, self.threads.free_count)
+        return Room(room.bodies, room.children, room.suspects, threads, dict(room.resources))
+
+    def start(self, run: Row, arguments: bytes) -> None:
+        """Execute a run that was claimed."""
+        mode = Mode.REPLAY if run.details.is_cancelled else Mode.FORWARD
+        execution = Execution(self, run, arguments, self._catalog.tasks[run.task], mode)
+        self.executions[run.seq, run.token] = execution
+        self._occupy(execution)
+        if run.details.has_steps or run.mail:
+            self._early_news[execution] = []
+        name = f"cache.durable.run.{run.task}"
+        task = self.client.loop.create_task(self._execute(execution), name=name, context=Context())
+        self.tasks[task] = run.task
+        task.add_done_callback(self.tasks.pop)
+
+    async def _execute(self, execution: Execution) -> None:
+        if execution in self._early_news:
+            try:
+                history = await execution.wait_for(
+                    self.client.insist(holding.Load(execution.run.seq))
+                )
+            except Exception as error:  # noqa: BLE001  # The run shows it.
+                return execution.halt(Failure.of(error))
+            finally:
+                early = self._early_news.pop(execution)
+            for place, record in history.steps.items():
+                execution.steps.put(place, record)
+            execution.mail.add(history.mail, execution.run.mail)
+            for news in early:
+                self.deliver(news)
+        if (
+            execution.mode is Mode.REPLAY and not execution.steps
+        ):  # It would do its whole work again.
+            return execution.halt(b"")
+        return await execution.conclude(partial(execute, execution))
+
+    def deliver(self, news: News) -> None:
+        """Pass mail or a cancellation to its execution."""
+        if (execution := self.executions.get((news.seq, news.token))) is None:
+            return
+        if execution in self._early_news:
+            self._early_news[execution].append(news)
+            return
+        if news.is_cancelled:
+            execution.on_cancelled()
+        execution.mail.add(news.mail, news.number)
+
+    def halt_all(self) -> None:
+        """Stop all bodies, and record nothing."""
+        for execution in list(self.executions.values()):
+            execution.halt()
+
+    # -- slots -----------------------------------------------------------------------------------
+
+    def _occupy(self, execution: Execution) -> None:
+        if execution not in self.active and not execution.has_ended:
+            self.active[execution] = execution.progress, ""
+            self._room.take(execution.lane, self._offer.tasks[execution.run.task])
+            if self._timer is None and self.client.database.pulse_interval is not None:
+                self._timer = self.client.loop.call_later(NOTE_INTERVAL, self._note_all)
+
+    def _vacate(self, execution: Execution, *, has_ended: bool) -> None:
+        if execution in self.active:
+            if execution.progress != self.active[execution][0] or not has_ended:
+                self.note(execution)
+            del self.active[execution]
+            self._room.take(execution.lane, self._offer.tasks[execution.run.task], -1)
+            self._on_room()
+
+    def _note_all(self) -> None:
+        for execution in self.active:
+            self.note(execution)
+        self._timer = (
+            self.client.loop.call_later(NOTE_INTERVAL, self._note_all) if self.active else None
+        )
+
+    def note(self, execution: Execution) -> None:
+        """Store the progress and the current step of a run that has a slot, if they have changed."""
+        if (current := (execution.progress, execution.step)) != self.active[execution]:
+            self.active[execution] = current
+            self.client.insist(holding.Note(execution.run.seq, execution.run.token, *current))
+
+    def park(self, execution: Execution) -> None:
+        """See `Host.park`."""
+        run, waits = execution.run, execution.waits
+        first = min(waits, key=lambda wait: wait.until, default=None)
+        until = math.inf if first is None else first.until
+        signals = tuple(sorted({wait.signal for wait in waits if wait.signal is not None}))
+        why = Why.SIGNAL if signals else Why.QUEUE if first is None else first.why
+        execution.send(
+            holding.Park(run.seq, run.token, why, None if until == math.inf else until, signals)
+        )
+        self._vacate(execution, has_ended=False)
+        if not (
+            execution.limits or execution.is_cancelled
+        ):  # A replay would begin their timeouts again.
+            self._parked[execution] = until
+        if len(self._parked) > PARKED_MAX:
+            oldest, due = next(iter(self._parked.items()))
+            # Mail may have ended its wait already, without its task having run yet.
+            self.client.loop.call_soon(self._evict, oldest, due, oldest.mail.seen)
+            del self._parked[oldest]
+
+    def _evict(self, execution: Execution, due: float, seen: int) -> None:
+        if execution.is_idle and execution.mail.seen == seen:
+            execution.halt(Evicted(due))
+
+    async def resume(self, execution: Execution) -> None:
+        """See `Host.resume`."""
+        run, bell = execution.run, self.client.bell
+        self._parked.pop(execution, None)
+        limit = self._offer.concurrency.get(run.queue or "")
+        resume = holding.Resume(run.seq, run.token, limit)
+        if limit is None:
+            self._occupy(execution)
+            await execution.wait_for(execution.send(resume))
+            return
+        async with self._lines[run.queue]:
+            count = bell.count
+            while not await execution.wait_for(execution.send(resume)):
+                await bell.wait(count, self.client.poll_interval)
+                count = bell.count
+        self._occupy(execution)
+
+    # -- outcomes --------------------------------------------------------------------------------
+
+    def conclude(self, execution: Execution, outcome: Outcome) -> None:
+        """See `Host.conclude`."""
+        del self.executions[execution.run.seq, execution.run.token]
+        self._parked.pop(execution, None)
+        self._vacate(execution, has_ended=True)
+        if outcome is not None:
+            self.ended_count += 1
+            execution.send(self._ending(execution, outcome))
+
+    def _ending(self, execution: Execution, outcome: Outcome) -> Operation[None]:
+        run, spec = execution.run, execution.spec
+        match outcome:
+            case Changed(difference):
+                logger.error("durable.code_changed run=%s: %s", run.id, difference)
+                return holding.Refuse(run.seq, run.token, difference)
+            case Restarted(arguments):
+                return holding.Restart(run.seq, run.token, arguments, spec.version)
+            case Evicted(due):
+                return holding.Evict(
+                    run.seq, run.token, None if due == math.inf else due, execution.mail.seen
+                )
+            case Failure():
+                pause = self._pause_after(execution, outcome)
+                return holding.Fail(
+                    run.seq, run.token, outcome, spec.code, pause, execution.is_cancelled
+                )
+        assert outcome is not None
+        return holding.Succeed(run.seq, run.token, outcome)
+
+    def _pause_after(self, execution: Execution, failure: Failure) -> float | None:
+        """Log a failure, and return the seconds before the next attempt if there is one."""
+        run, spec, failures = execution.run, execution.spec, execution.run.details.failures + 1
+        if execution.is_cancelled or failure.is_final or failures > spec.retries:
+            event = "cleanup_failed" if execution.is_cancelled else "run_failed"
+            logger.error(
+                "durable.%s run=%s task=%s\n%s%s", event, run.id, run.task, failure.trace, failure
+            )
+            return None
+        logger.info(
+            "durable.attempt_failed run=%s task=%s error=%s", run.id, run.task, failure.kind
+        )
+        return max(backoff(spec.backoff, failures, self.client.rng), failure.retry_after)

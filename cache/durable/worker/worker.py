@@ -1,0 +1,231 @@
+"""`Worker`: joins the others, claims work, and takes over that of the dead."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from cache.asyncio_cleanup import time_limit
+from cache.durable.catalog import Catalog
+from cache.durable.client import Client
+from cache.durable.data.history import Sweep
+from cache.durable.data.look import Found, Look
+from cache.durable.data.members import Drain, Join, Reconcile, Remove
+from cache.durable.data.queries import ReadNames, ReadRuns
+from cache.durable.data.rows import Kept, Offer
+from cache.durable.errors import FencedError
+from cache.durable.names import mismatches
+from cache.durable.worker.duties import Singletons, tick_of
+from cache.durable.worker.peers import Peers
+from cache.durable.worker.runner import Runner
+from cache.durable.worker.threads import StartThread
+from cache.errors import CacheError
+from cache.logs import GuardedLogger
+from cache.retries import BACKGROUND
+
+logger = GuardedLogger(__name__)
+
+JOIN_WAIT: Final = 1.0
+"""Seconds for which `start` waits for the database. A cluster may have no quorum yet."""
+
+COURTESY: Final = 0.025
+"""Seconds for which a worker leaves runs to the ones that are less busy."""
+
+SWEEP_INTERVAL: Final = 5.0
+"""Seconds between two looks at the size of the history, while runs end."""
+
+CLOCK_INTERVAL: Final = 3600.0
+"""Seconds after which a wait for a due time reads the wall clock again, because that may have been set."""
+
+
+class Worker:
+    """Executes the work of an application in this process, from `start` to `close`."""
+
+    def __init__(self, client: Client, catalog: Catalog, start: StartThread) -> None:
+        self._client, self._catalog, self._config = client, catalog, client.config
+        self._offer = catalog.offer(client.config)
+        self.runner = Runner(client, catalog, self._offer, start)
+        self._singletons = Singletons(client, catalog, self.runner.threads)
+        self._peers = Peers()
+        self._others: list[str] = []
+        self.workers: dict[str, Offer] = {}
+        """All workers, as this one last saw them."""
+        self._has_joined = asyncio.Event()
+        self._is_leaving = False
+        self._loops: list[asyncio.Task[None]] = []
+
+    async def start(self) -> None:
+        """Begin to work."""
+        loops = {"work": self._work, "sweep": self._sweep}
+        if self._client.database.pulse_interval is not None:
+            loops["pulse"] = self._pulse
+        self._loops = [self._client.spawn(BACKGROUND.run(one), name) for name, one in loops.items()]
+        with suppress(TimeoutError):
+            async with time_limit(JOIN_WAIT):
+                await self._has_joined.wait()
+
+    async def close(self) -> None:
+        """Let the runs finish within `leave_timeout`, and give the others back."""
+        client, runner, config = self._client, self.runner, self._config
+        self._is_leaving = True
+        client.insist(Drain(client.name))
+        self._singletons.stop()
+        try:
+            await _within(config.leave_timeout, self._until_idle)
+        finally:
+            for loop in self._loops:
+                loop.cancel()
+            runner.halt_all()
+            self._singletons.stop()
+        if tasks := runner.tasks | self._singletons.tasks:
+            _, left = await asyncio.wait(tasks, timeout=config.cleanup_timeout)
+            for name in sorted({tasks[task] for task in left}):
+                text = "durable.task_abandoned task=%s: it runs on after its cancellation; let CancelledError pass"
+                logger.error(text, name)
+        if self._has_joined.is_set():
+            with suppress(CacheError):
+                await _within(config.operation_timeout, lambda: client.insist(Remove(client.name)))
+
+    async def _until_idle(self) -> None:
+        bell = self._client.bell
+        while self.runner.active:
+            await bell.wait(bell.count)
+
+    # -- claims ----------------------------------------------------------------------------------
+
+    async def _work(self) -> None:
+        """Work under one name. If the others take that for dead, begin again under the next."""
+        await self._client.listen()
+        while not self._is_leaving:
+            try:
+                await self._join()
+                await self._claim_all()
+            except FencedError as error:
+                logger.warning("durable.worker_replaced worker=%s: %s", self._client.name, error)
+                self._has_joined.clear()
+                self._lose_all()
+                self._client.name = self._client.new_name()
+
+    def _lose_all(self) -> None:
+        self.runner.halt_all()
+        self._singletons.stop()
+
+    async def _join(self) -> None:
+        client = self._client
+        if self._has_joined.is_set():
+            return await self._reconcile()
+        await client.database.enter(client.name)
+        await client.insist(Join(client.name, self._offer, self._catalog.schedule_records()))
+        self.workers = (await client.insist(ReadRuns([]))).workers
+        self._others = [name for name in self.workers if name != client.name]
+        await self._check_others()
+        for event, text in mismatches(self._catalog, await client.insist(ReadNames())):
+            logger.warning("durable.%s: %s", event, text)
+        self._has_joined.set()
+        return None
+
+    async def _reconcile(self) -> None:
+        held, singletons = frozenset(self.runner.executions), list(self._singletons.running)
+        await self._client.insist(Reconcile(self._client.name, held, singletons))
+
+    async def _claim_all(self) -> None:
+        client, greedy_at = self._client, math.inf
+        while True:
+            count, doubts, now = client.bell.count, client.doubts, client.clock.monotonic()
+            room = None if self._is_leaving else self.runner.room()
+            found = await client.insist(
+                Look(client.name, room, self._peers.silent(), now >= greedy_at)
+            )
+            await self._take(found)
+            if client.doubts != doubts:
+                await self._reconcile()
+            now = client.clock.monotonic()
+            greedy_at = min(greedy_at, now + COURTESY) if found.has_left_some else math.inf
+            if not (found.runs or found.schedules or client.doubts != doubts):
+                pause = min(found.pause, CLOCK_INTERVAL) if found.pause < math.inf else math.inf
+                await client.bell.wait(
+                    count, max(0.001, min(pause, greedy_at - now, client.poll_interval))
+                )
+
+    async def _take(self, found: Found) -> None:
+        self._others = [name for name in found.workers if name != self._client.name]
+        for news in found.news:
+            self.runner.deliver(news)
+        for run, arguments in found.runs:
+            self.runner.start(run, arguments)
+        for name, token in found.singletons.items():
+            self._singletons.start(name, token)
+        for record in found.schedules:
+            self._client.insist(await tick_of(record, self._catalog.tasks[record.task], found.now))
+        if found.workers != list(self.workers):
+            self.workers = (await self._client.insist(ReadRuns([]))).workers
+
+    # -- the others ------------------------------------------------------------------------------
+
+    async def _pulse(self) -> None:
+        client, config = self._client, self._config
+        heard_at = client.clock.monotonic()
+        while True:
+            await asyncio.sleep(min(client.database.pulse_interval or 0.0, config.session_ttl / 4))
+            began_at = client.clock.monotonic()
+            try:
+                async with time_limit(min(config.operation_timeout, config.session_ttl)):
+                    await self._check_others()
+                heard_at = began_at
+            except (CacheError, TimeoutError) as error:
+                if client.clock.monotonic() - heard_at > config.session_ttl and self._is_busy:
+                    logger.warning(
+                        "durable.worker_cut_off: its runs continue elsewhere (%s)", error
+                    )
+                    self._lose_all()
+                    client.insist(Remove(client.name))
+
+    @property
+    def _is_busy(self) -> bool:
+        return bool(self.runner.executions or self._singletons.running)
+
+    async def _check_others(self) -> None:
+        client, others = self._client, self._others
+        dead = self._peers.observe(
+            others, await client.database.pulses(others), client.clock.monotonic()
+        )
+        hung = sorted(self._peers.silent(self._config.session_ttl))
+        for name in (*dead, *hung):
+            found = await client.call(
+                Remove(name, self._config.crashes_max if name in dead else None)
+            )
+            self._others = [one for one in self._others if one != name]
+            cause = "died" if name in dead else "was silent for session_ttl"
+            for run_id in found.repeated:
+                logger.warning("durable.run_interrupted run=%s: its worker %s", run_id, cause)
+            for run_id in found.failed:
+                logger.error(
+                    "durable.run_failed run=%s: its workers died too often (crashes_max)", run_id
+                )
+
+    async def _sweep(self) -> None:
+        client, config = self._client, self._config
+        keep = {
+            Kept.FINISHED: config.keep_finished,
+            Kept.KEYED: config.keep_keyed,
+            Kept.FAILED: config.keep_failed,
+        }
+        while True:
+            ended_count = self.runner.ended_count
+            pause = await client.insist(Sweep(keep, config.history_bytes_max))
+            due = client.clock.monotonic() + pause
+            await asyncio.sleep(pause and SWEEP_INTERVAL)
+            while (
+                self.runner.ended_count == ended_count
+                and (left := due - client.clock.monotonic()) > 0
+            ):
+                await client.bell.wait(client.bell.count, left)
+
+
+async def _within(seconds: float, work: Callable[[], Awaitable[object]]) -> None:
+    with suppress(TimeoutError):
+        async with time_limit(seconds):
+            await work()
