@@ -181,7 +181,7 @@ class Client:
     async def close(self) -> None:
         """End all calls, and disconnect."""
         try:
-            await cancel_and_wait(list(self._tasks))
+            await cancel_and_wait(self._tasks)
         finally:
             await self.database.close()
 
