@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from cache.cluster.config import ClusterConfig
@@ -13,6 +14,7 @@ from cache.cluster.discovery.hosts import majority_of
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.environment import Environment
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.raft.files import files_of
 from cache.cluster.raft.giving_up import GivingUp
 from cache.cluster.raft.host import RaftHost, group_of
 from cache.cluster.raft.reports import digests, info, members
@@ -21,6 +23,7 @@ from cache.cluster.raft.status import GroupInfo
 from cache.cluster.relay.groups import GroupRelay
 from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.work_link import Attendance, Databases
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -50,6 +53,7 @@ class ConsensusService:
             from cache.cluster.raft.stored import StoredLogs  # noqa: PLC0415  a node in memory needs none of it
 
             logs = StoredLogs(storage)
+        self.attendance = Attendance(rpc, membership)
         self.host = RaftHost(
             config=config.consistent,
             membership=membership,
@@ -59,6 +63,8 @@ class ConsensusService:
             metrics=metrics,
             scope=scope,
             make_machine=ConsistentMachine,
+            make_files=partial(files_of, environment, None if logs is None else config.data_dir),
+            serve=Databases(config, environment, self.attendance, scope).serve,
             logs=logs,
         )
         routes: dict[str, DirectRoute] = {

@@ -164,7 +164,9 @@ class Services:
             backend=self.backend,
             inspection=self.inspection,
         )
-        self.work_link = WorkLink(config, context.environment, rpc, membership, self.consistent)
+        self.work_link = WorkLink(
+            config, context.environment, self.consistent, self.consensus.attendance, context.scope
+        )
         self.gate = self._gate() if config.admit == "ask" else None
         self.ports = Ports(
             maps=self.maps,

@@ -1,72 +1,27 @@
-"""`WorkLink`: the services that a node lends to the applications of `cache.durable`."""
+"""The services that a node lends to the applications of `cache.durable`, which it loads on first use."""
 
 from __future__ import annotations
 
-import asyncio
-import itertools
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Mapping
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-import msgspec
-
-from cache.cluster.client.messages import Called, CallShard
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.consistent.state.commands import EvictOwner
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
-from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.relay.inboxes import Inboxes
-from cache.cluster.relay.messages import FindDead, FoundDead
+from cache.cluster.raft.hosted_group import HostedGroup
+from cache.cluster.raft.messages import CallDatabase
+from cache.cluster.relay.messages import Attend, Attended, FindWorker, FoundWorker
+from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.errors import CacheError, ConfigError, NotOwnerError, RemoteProtocolError
+from cache.errors import CacheError, RemoteProtocolError
+
+if TYPE_CHECKING:
+    from cache.durable.databases.raft.leader import Leader
 
 PING_TIMEOUT: Final = 1.0
 """Seconds in which a member that is not in the list can show that it is alive."""
-
-BOARD_TIMEOUT: Final = 60.0
-"""Seconds in which a worker responds to the dashboard. It may have to read all stored work."""
-
-ShardHandler = Callable[[bytes], Awaitable[Called]]
-
-
-def split_address(address: Address) -> tuple[Address, str]:
-    """Return the member's address and the name of a worker at `HOST:PORT/WORKER`. A node has no name here."""
-    member, _, worker = address.partition("/")
-    return Address(member), worker
-
-
-class ShardCalls:
-    """Carries the requests between the members of applications, over one endpoint."""
-
-    def __init__(self, rpc: RpcEndpoint) -> None:
-        self.rpc = rpc
-        self._handlers: dict[str, ShardHandler] = {}
-        rpc.register(CallShard, self._on_call)
-
-    def serve(self, application: str, handler: ShardHandler) -> None:
-        """Pass the requests for `application` to `handler`.
-
-        Raises:
-            ConfigError: the application has a handler.
-        """
-        if application in self._handlers:
-            raise ConfigError(
-                f"an app named {application!r} already runs on this node; give one of them another name="
-            )
-        self._handlers[application] = handler
-
-    def withdraw(self, application: str, handler: ShardHandler) -> None:
-        """Undo `serve`. Idempotent."""
-        if self._handlers.get(application) == handler:
-            del self._handlers[application]
-
-    def _on_call(self, call: CallShard, _: Peer) -> Awaitable[Called]:
-        if (handler := self._handlers.get(call.application)) is None:
-            raise NotOwnerError(f"the app {call.application!r} does not run at {self.rpc.address}")
-        return handler(call.request)
 
 
 class WorkSource(Protocol):
@@ -81,111 +36,108 @@ class WorkSource(Protocol):
         """Retry, cancel or signal runs; return a sentence on the result, or raise `ConfigError`."""
 
 
-class _WorkerBoard:
-    """The `WorkSource` of a worker. A request names a method and its arguments."""
+class Attendance:
+    """Knows the living workers of this member, and asks other members for theirs.
 
-    # Any: JSON values.
+    A worker's name begins with the address of its member and a slash.
+    """
 
-    def __init__(self, inboxes: Inboxes, worker: str) -> None:
-        self._inboxes = inboxes
-        self._worker = worker
+    def __init__(self, rpc: RpcEndpoint, membership: MembershipService) -> None:
+        self.application: str | None = None
+        """The application of the latest worker."""
+        self._rpc, self._membership = rpc, membership
+        self._connections: dict[str, str] = {}
+        """The `Peer.key` of each worker. It is empty for those in this process."""
+        rpc.register(Attend, lambda message, peer: Attended(self.attend(message, peer.key)))
+        rpc.register(FindWorker, lambda find, _: FoundWorker(find.worker in self._connections))
+        rpc.on_client_gone.append(self._on_client_gone)
 
-    async def read(self, name: str, query: Mapping[str, Any]) -> Any:
-        return await self._call("read", name, dict(query))
+    def attend(self, message: Attend, connection: str = "") -> Address:
+        """Note that a worker lives or leaves; return the address of this member."""
+        if message.is_leaving:
+            self._connections.pop(message.worker, None)
+        elif message.worker:
+            self._connections[message.worker], self.application = connection, message.application
+        return self._membership.local().address
 
-    async def change(self, action: str, body: Mapping[str, Any]) -> str:
-        return str(await self._call("change", action, dict(body)))
+    async def is_dead(self, worker: str) -> bool:
+        """Return whether a worker's member lacks it, or is itself dead.
 
-    async def _call(self, *request: object) -> Any:
-        encoded = msgspec.json.encode(request)
+        A member is dead if it is not in the list, and does not respond either. The list alone may be
+        outdated: after a split has healed, it lacks the members of the other side.
+        """
+        address = Address(worker.partition("/")[0])
+        if address == self._membership.local().address:
+            return worker not in self._connections
         try:
-            result = await self._inboxes.call(
-                self._worker, encoded, BOARD_TIMEOUT, is_for_board=True
+            reply = await self._rpc.call(
+                address, FindWorker(worker), timeout=PING_TIMEOUT, anybody=True
             )
-        except RemoteProtocolError as error:  # A `ConfigError` arrives as this.
-            raise ConfigError(str(error)) from error
-        return msgspec.json.decode(result)
+        except CacheError:
+            return all(one.address != address for one in self._membership.members())
+        return reply == FoundWorker(is_present=False)
+
+    def _on_client_gone(self, peer: Peer) -> None:
+        self._connections = {
+            name: key for name, key in self._connections.items() if key != peer.key
+        }
+
+
+class Databases:
+    """Serves the databases of the groups that this node leads."""
+
+    def __init__(
+        self, config: ClusterConfig, environment: Environment, attendance: Attendance, scope: Scope
+    ) -> None:
+        self._arguments = (
+            config,
+            environment,
+            attendance.is_dead,
+            environment.seed("tickets"),
+            scope,
+        )
+        self._leaders: dict[str, Leader] = {}
+
+    def serve(self, group: HostedGroup, message: CallDatabase) -> Awaitable[bytes]:
+        """See `HostContext.serve`."""
+        leader = self._leaders.get(message.name)
+        if leader is None or not leader.leads:
+            from cache.durable.databases.raft.leader import Leader  # noqa: PLC0415  Most nodes have no jobs.
+
+            self._leaders = {name: one for name, one in self._leaders.items() if one.leads}
+            leader = self._leaders[message.name] = Leader(group, message.name, *self._arguments)
+        if leader.group is not group:
+            raise RemoteProtocolError(f"group {group.name} does not hold {message.name!r}")
+        return leader.serve(message)
 
 
 class WorkLink:
-    """Gives the applications of a node and of its workers the network, Raft and the knowledge of deaths."""
+    """Connects an application in the process of a node to that node."""
 
     def __init__(
         self,
         config: ClusterConfig,
         environment: Environment,
-        rpc: RpcEndpoint,
-        membership: MembershipService,
         consistent: Consistent,
+        attendance: Attendance,
+        scope: Scope,
     ) -> None:
-        self.config = config
-        self.environment = environment
-        self.consistent = consistent
-        self.calls = ShardCalls(rpc)
-        self.own_board: WorkSource | None = None
-        """The work of the application that runs on this node."""
-        self.listeners: list[Callable[[], None]] = []
-        """Called when the members change."""
-        self._membership = membership
-        self._numbers = itertools.count(1)
-        self._inboxes = Inboxes(
-            rpc, environment.seed("calls"), config.limits.send_buffer_bytes_max, self._evict
-        )
-        rpc.register(FindDead, self._on_find_dead)
-        membership.subscribe(self._members_changed)
+        self.config, self.environment, self.consistent = config, environment, consistent
+        self.rng = environment.seed("jobs")
+        self._attendance, self._scope = attendance, scope
+        self._boards: dict[str, WorkSource] = {}
+
+    async def attend(self, message: Attend, timeout: float) -> Address:
+        """Tell the member that a worker lives or leaves; return the member's address."""
+        return self._attendance.attend(message)
 
     @property
     def board(self) -> WorkSource | None:
-        """The work that the HTTP port shows: that of this node, or else that of one of its workers."""
-        if self.own_board is None and (worker := self._inboxes.with_board()) is not None:
-            return _WorkerBoard(self._inboxes, worker)
-        return self.own_board
+        """The work that the HTTP port shows: that of the latest worker of this member."""
+        if (name := self._attendance.application) is None:
+            return None
+        if name not in self._boards:
+            from cache.durable.databases.raft.board import MemberBoard  # noqa: PLC0415  Most nodes have no jobs.
 
-    def new_name(self) -> str:
-        """Return a name for a member of an application on this node: its id, a slash and a number."""
-        return f"{self._membership.local().id}/{next(self._numbers)}"
-
-    async def find_dead(self, addresses: Mapping[str, Address]) -> list[str]:
-        """Return the names of the dead among the members of an application, given their addresses.
-
-        One is dead if its node is not in the member list, and does not respond either. The list alone may be
-        outdated: after a split has healed, it lacks the members of the other side. A worker's node is
-        whichever has its address, and only that node knows whether the worker itself has ended.
-        """
-        members, own = self._membership.members(), self._membership.local().address
-        listed = {one.id for one in members} | {one.address for one in members}
-        dead: list[str] = []
-        unlisted: dict[tuple[Address, str], list[str]] = {}
-        for name, full in addresses.items():
-            (address, worker), node = split_address(full), name.rpartition("/")[0]
-            if (node or address) not in listed:
-                unlisted.setdefault((address, node), []).append(name)
-            elif worker and address == own and worker not in self._inboxes:
-                dead.append(name)
-        responses = await asyncio.gather(*itertools.starmap(self._responds, unlisted))
-        for names, has_responded in zip(unlisted.values(), responses, strict=True):
-            dead += [] if has_responded else names
-        return dead
-
-    async def _responds(self, address: Address, node: str) -> bool:
-        """Return whether `node` listens at `address`; with an empty `node`, whether any does."""
-        try:
-            await self.calls.rpc.call(address, StreamPing(node), timeout=PING_TIMEOUT, anybody=True)
-        except CacheError as error:
-            return not node and isinstance(error, RemoteProtocolError)
-        return True
-
-    async def _on_find_dead(self, message: FindDead, _: Peer) -> FoundDead:
-        addresses = {name: Address(address) for name, address in message.addresses.items()}
-        return FoundDead(await self.find_dead(addresses))
-
-    def _evict(self, application: str, worker: str) -> None:
-        """Free the shards of a worker whose connection has ended. If it is alive, it joins again."""
-        with suppress(ConfigError):  # No application can have that name.
-            access = self.consistent._access("app", application)
-            access.context.settle(EvictOwner(access.name, worker))
-
-    def _members_changed(self) -> None:
-        self._inboxes.wake_all()
-        for listener in self.listeners:
-            listener()
+            self._boards[name] = MemberBoard(self, name, self._scope)
+        return self._boards[name]

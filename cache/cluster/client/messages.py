@@ -20,13 +20,6 @@ class Called(WireMessage, frozen=True, tag=81):
     result: bytes
 
 
-class CallShard(WireMessage, frozen=True, tag=220):
-    """A request of `cache.durable` to the owner of a shard. The response is `Called`."""
-
-    application: str
-    request: bytes
-
-
 class Inspect(WireMessage, frozen=True, tag=82):
     """Query a member's state: "status", "members", "table", "stats" or "copies:<map>:<hex key>"."""
 

@@ -53,9 +53,7 @@ class RaftConfig:
     """Entries kept below a snapshot, so that a follower that is a little late needs no snapshot."""
 
     snapshot_chunk_bytes: int = 256 * KIB
-    """Bytes of a snapshot that are sent in one message, or encoded in one iteration of the event loop; few
-    enough not to delay heartbeats.
-    """
+    """Bytes of a snapshot that are sent in one message; few enough not to delay heartbeats."""
 
     promotion_lag_max: int = 100
     """Entries that a learner may lack when it becomes a voter; fewer than a heartbeat brings."""

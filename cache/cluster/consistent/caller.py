@@ -21,7 +21,14 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.directory import request_timeout
 from cache.cluster.raft.founding import NO_GROUP
-from cache.cluster.raft.messages import CallGroup, GroupReply, Kind, QueryGroup
+from cache.cluster.raft.messages import (
+    CallDatabase,
+    CallGroup,
+    GroupReply,
+    GroupRequest,
+    Kind,
+    QueryGroup,
+)
 from cache.cluster.raft.route import LongPolls, Route
 from cache.cluster.raft.sessions import RESPONSES_MAX
 from cache.cluster.scope import Scope
@@ -55,7 +62,7 @@ HOLD_MIN: Final = 2.0
 """Minimum time limit of one long poll, in seconds. A network split is noticed only after that limit."""
 
 
-MakeRequest = Callable[[bytes, float], CallGroup | QueryGroup]
+MakeRequest = Callable[[bytes, float], GroupRequest]
 """Builds the request of one attempt from the group's uuid and the attempt's timeout in seconds."""
 
 
@@ -149,6 +156,26 @@ class GroupCaller(SessionKeeper):
             if self._clock.monotonic() >= ends_at:
                 return None
 
+    async def call_database(
+        self, name: str, data: bytes, timeout: float, *, wait: float = 0.0, writes: bool = False
+    ) -> bytes:
+        """Return the leader's response to a request for the database `name`.
+
+        Args:
+            name: that of the application.
+            data: the encoded request.
+            timeout: seconds for all attempts, not counting `wait`.
+            wait: seconds for which the leader may hold the request.
+            writes: whether it may change rows. It is then repeated only while it was certainly rejected.
+        """
+        call = self._begin(self._clock.monotonic() + timeout + wait)
+
+        def make_request(uuid: bytes, remaining: float) -> CallDatabase:
+            return CallDatabase(self.name, uuid, name, data, wait, remaining)
+
+        with self._polls.holding(wait):
+            return (await self._call(make_request, call, hold=wait, is_single=writes)).data
+
     async def session(self, user: object = None, *, close_dead: bool = False) -> int:
         """See `Group`. `close_dead` is ignored, because the leader ends sessions."""
         call = self._begin(None)
@@ -220,8 +247,11 @@ class GroupCaller(SessionKeeper):
         session: Session | None = None,
         *,
         hold: float = 0.0,
+        is_single: bool = False,
     ) -> GroupReply:
         """Send a request to the current leader, and retry until the group responds or the deadline passes.
+
+        With `is_single`, an attempt has all the remaining time, and none follows an unknown outcome.
 
         Raises:
             RejectedError: the request was not applied.
@@ -235,6 +265,8 @@ class GroupCaller(SessionKeeper):
                 return GroupReply(Outcome.SESSION_UNKNOWN)
             is_found = await route.find(self._next_timeout(call))
             if is_found and (timeout := self._next_timeout(call)) > 0:
+                if is_single:
+                    timeout = call.deadline - self._clock.monotonic()
                 request, call.group = make_request(route.uuid, timeout), route.uuid
                 try:
                     # A hint may be stale, so every other attempt searches for the leader instead.
@@ -242,7 +274,9 @@ class GroupCaller(SessionKeeper):
                         request, timeout + hold, follows_hint=call.count % 2 == 0
                     )
                 except (IndeterminateError, ClosedError) as error:
-                    call.maybe_applied = call.maybe_applied or isinstance(request, CallGroup)
+                    call.maybe_applied = (
+                        call.maybe_applied or is_single or isinstance(request, CallGroup)
+                    )
                     logger.debug("group.unanswered group=%s %s", self.name, error)
                 except OverloadedError:
                     if not call.maybe_applied:
@@ -256,6 +290,10 @@ class GroupCaller(SessionKeeper):
                         return reply
             if self._closed:
                 raise self._closed_error(call)
+            if is_single and call.maybe_applied:
+                raise IndeterminateError(
+                    f"group {self.name}: its leader did not confirm the call: {route.explain_outage()}"
+                )
             await self._pause(call)
 
     def _next_timeout(self, call: GroupCall) -> float:

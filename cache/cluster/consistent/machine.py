@@ -6,13 +6,11 @@ exception: every replica rejects malformed bytes in the same way and stores noth
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator
 from typing import Final, assert_never
 
 import msgspec
 
-from cache.cluster.consistent.state import grants, logs, maps, shards
+from cache.cluster.consistent.state import grants, logs, maps
 from cache.cluster.consistent.state.budget import StateBudget, topic_of
 from cache.cluster.consistent.state.commands import (
     NAME_BYTES_MAX,
@@ -21,7 +19,6 @@ from cache.cluster.consistent.state.commands import (
     AnyQuery,
     AppendRecords,
     AwaitGrant,
-    ClaimShards,
     Code,
     CommandFailure,
     CommandResponse,
@@ -31,8 +28,6 @@ from cache.cluster.consistent.state.commands import (
     CounterExchange,
     CounterGet,
     Destroy,
-    EvictOwner,
-    JoinOwners,
     LatchGet,
     LogRead,
     Look,
@@ -43,14 +38,11 @@ from cache.cluster.consistent.state.commands import (
     MapPage,
     MapPutIfAbsent,
     MapSet,
-    ReadOwners,
-    ReadShards,
     Release,
     Renew,
     StructureKind,
     TakeIds,
     Withdraw,
-    WriteShards,
     decode_command,
     decode_query,
     encode,
@@ -59,8 +51,8 @@ from cache.cluster.consistent.state.counters import Counters, Latches, Sequences
 from cache.cluster.consistent.state.grants import Grants, request_key
 from cache.cluster.consistent.state.logs import Logs
 from cache.cluster.consistent.state.maps import Maps
-from cache.cluster.consistent.state.shards import Shards
 from cache.errors import StorageMismatchError
+from cache.upgrades import shards
 
 VERSION: Final = 2
 """Version of the snapshot format."""
@@ -73,7 +65,7 @@ class _SnapshotHead(msgspec.Struct, array_like=True):
 
 
 class ConsistentMachine:
-    """The consistent structures of one group, and the shards of durable work."""
+    """The consistent structures of one group."""
 
     def __init__(self) -> None:
         self._budget = StateBudget()
@@ -87,7 +79,7 @@ class ConsistentMachine:
         self._ids = Sequences(self._budget)
         self._grants = Grants(self._budget)
         self._logs = Logs(self._budget)
-        self._shards = Shards(self._budget)
+        self.old_jobs = shards.Shards()
 
     @property
     def used_bytes(self) -> int:
@@ -101,6 +93,7 @@ class ConsistentMachine:
         self._grants.advance(time, index)
         decoded = decode_command(command)
         if decoded is None:
+            self.old_jobs.replay(command, session)
             return encode(CommandFailure(Code.MALFORMED))
         if not 0 < len(decoded.name) <= NAME_BYTES_MAX:
             return encode(CommandFailure(Code.NAME, NAME_BYTES_MAX))
@@ -120,8 +113,6 @@ class ConsistentMachine:
                 return self._ids.take(command)
             case AppendRecords():
                 return self._logs.append(command, index)
-            case JoinOwners() | EvictOwner() | ClaimShards() | WriteShards():
-                return self._shards.apply(command, session, index)
             case Destroy():
                 return self._destroy(command)
             case _:
@@ -139,14 +130,16 @@ class ConsistentMachine:
                 return CommandResult(self._ids.destroy(command.name))
             case StructureKind.LOG:
                 return CommandResult(self._logs.destroy(command.name))
+            case StructureKind.SHARDS:
+                return CommandResult(self.old_jobs.destroy(command.name))
             case _:
                 return CommandFailure(Code.MALFORMED)
 
     def session_ended(self, session: int, *, index: int, time: float) -> None:
-        """Release the holds and the shards of `session`, and remove its waiters."""
+        """Release the holds of `session`, and remove its waiters."""
         self._grants.advance(time, index)
         self._grants.session_ended(session, index)
-        self._shards.session_ended(session, index)
+        self.old_jobs.session_ended(session)
 
     @property
     def due_at(self) -> float:
@@ -187,10 +180,6 @@ class ConsistentMachine:
                 return self._latches.look(query)
             case LogRead():
                 return self._logs.read(query)
-            case ReadOwners():
-                return self._shards.owners(query)
-            case ReadShards():
-                return self._shards.page(query)
             case _:
                 assert_never(query)
 
@@ -211,8 +200,6 @@ class ConsistentMachine:
                 return topic_of(StructureKind.LATCH, name)
             case LogRead(name=name):
                 return topic_of(StructureKind.LOG, name)
-            case ReadOwners(name=name) | ReadShards(name=name):
-                return topic_of(StructureKind.SHARDS, name)
             case None:
                 return b""
 
@@ -224,15 +211,6 @@ class ConsistentMachine:
 
     def snapshot(self) -> bytes:
         """Return the whole state; equal states give equal bytes."""
-        return self._encode(self._shards.state())
-
-    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
-        """See `StateMachine.freeze`. This call encodes the structures; the iterator encodes the shards."""
-        structures = self._encode({})[:-1]  # The shards come last, and an empty dict is one byte.
-        size_bytes_max, pieces = self._shards.freeze(piece_bytes)
-        return len(structures) + size_bytes_max, itertools.chain((structures,), pieces)
-
-    def _encode(self, work: shards.State) -> bytes:
         return msgspec.msgpack.encode(
             (
                 VERSION,
@@ -243,7 +221,7 @@ class ConsistentMachine:
                 self._ids.state(),
                 self._grants.state(),
                 self._logs.state(),
-                work,
+                self.old_jobs.state,
             )
         )
 
@@ -268,7 +246,7 @@ class ConsistentMachine:
         self._ids.restore(ids)
         self._grants.restore(granted)
         self._logs.restore(in_logs)
-        self._shards.restore(work)
+        self.old_jobs.state = work
 
     def _mark(self) -> None:
         for name, entries in self._maps.state():
@@ -282,7 +260,6 @@ class ConsistentMachine:
             for name, _ in numbers.state():
                 self._budget.changed(kind, name)
         self._grants.mark_changed()
-        self._shards.mark_changed()
         for name, *_ in self._logs.state():
             self._budget.changed(StructureKind.LOG, name)
 

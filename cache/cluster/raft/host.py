@@ -24,14 +24,20 @@ from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.changes import everyone, is_voter
+from cache.cluster.raft.copies import Copies
 from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
+from cache.cluster.raft.files import Files
 from cache.cluster.raft.founder import Founder
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, group_count, group_names
 from cache.cluster.raft.hosted_group import HostContext, HostedGroup
 from cache.cluster.raft.keeper import Keeper
 from cache.cluster.raft.messages import (
     AnyMessage,
+    CallDatabase,
     CallGroup,
+    Chunk,
+    CopyDatabase,
+    DatabasePiece,
     Enlisted,
     EnlistReplica,
     FindGroup,
@@ -94,6 +100,8 @@ class RaftHost:
         metrics: Metrics,
         scope: Scope,
         make_machine: Callable[[], QueryMachine],
+        make_files: Callable[[GroupId, ReplicaId], Files],
+        serve: Callable[[HostedGroup, CallDatabase], Awaitable[bytes]],
         logs: StoredLogs | None = None,
     ) -> None:
         self.config = config
@@ -122,7 +130,10 @@ class RaftHost:
             send=self._send,
             wake=self._wake,
             on_elected=self._notify_elected,
+            make_files=make_files,
+            serve=serve,
         )
+        self._copies = Copies(self.directory, rpc, config, rng, scope)
         self.groups = {name: HostedGroup(name, context) for name in group_names(config.groups)}
         self._keepers = {
             name: Keeper(group, config, self.directory, clock, has_disk=self.has_disk)
@@ -194,6 +205,8 @@ class RaftHost:
         register(OfferGroup, self._on_offer)
         register(CallGroup, self._on_call)
         register(QueryGroup, self._on_query)
+        register(CallDatabase, self._on_call_database)
+        register(CopyDatabase, self._on_copy)
         self._rpc.register_one_way(RaftEnvelope, self._on_envelope)
         self._rpc.register_one_way(ReplicaGone, self._on_gone)
         self._rpc.register_one_way(LeaderElected, self._on_elected)
@@ -209,6 +222,7 @@ class RaftHost:
     def close(self) -> None:
         """Stop all replicas."""
         self._closed = True
+        self._copies.close()
         for group in self.groups.values():
             group.close()
 
@@ -309,6 +323,7 @@ class RaftHost:
             if is_born:
                 await self._logs.keep_uuid(group.name)
             await self._logs.discard(group.name)
+        group.files.remove()
 
     async def discard(self, group: HostedGroup) -> None:
         """Discard `group` permanently. The caller holds `group.changing`."""
@@ -323,6 +338,13 @@ class RaftHost:
 
     def _on_query(self, message: QueryGroup, peer: Peer) -> Awaitable[WireReply]:
         return self._running_group(message.group).query(message)
+
+    def _on_call_database(self, message: CallDatabase, peer: Peer) -> Awaitable[WireReply]:
+        return self._running_group(message.group).call_database(message)
+
+    def _on_copy(self, message: CopyDatabase, peer: Peer) -> Awaitable[DatabasePiece]:
+        _require_member(peer)
+        return self._copies.serve(self._running_group(message.group), message, peer.key)
 
     def _running_group(self, name: str) -> HostedGroup:
         """Return the group `name`; raise `ClosedError` if the replicas were stopped."""
@@ -362,6 +384,8 @@ class RaftHost:
         if isinstance(message, Heartbeat) and message.commit > replica.last_index:
             replica.close()
             self._scope.spawn(self._end_rolled_back(group), name="raft.end")
+        elif isinstance(message, Chunk):
+            self._copies.receive(group, message)
         else:
             replica.receive(message)
 

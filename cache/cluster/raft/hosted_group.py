@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
@@ -14,9 +14,11 @@ from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Outcome, QueryMachine
 from cache.cluster.raft.directory import replica_id
+from cache.cluster.raft.files import Files
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, Witness, index_offset
 from cache.cluster.raft.messages import (
     AnyMessage,
+    CallDatabase,
     CallGroup,
     GroupId,
     GroupReply,
@@ -26,7 +28,7 @@ from cache.cluster.raft.messages import (
     ReplicaId,
     decode_members,
 )
-from cache.cluster.raft.outputs import Persisted, Role, RoleChanged
+from cache.cluster.raft.outputs import Persist, Persisted, Role, RoleChanged
 from cache.cluster.raft.service import LogStorage, ReplicaRunner
 from cache.cluster.raft.sessions import AppliedState
 from cache.cluster.raft.status import Status
@@ -75,6 +77,25 @@ class HostContext:
     """Wakes a group's maintenance task."""
     on_elected: Callable[[HostedGroup], None]
     """Called when the local replica of a group has become its leader."""
+    make_files: Callable[[GroupId, ReplicaId], Files] = lambda *_: Files({})
+    """Returns the unopened databases of a log."""
+    serve: Callable[[HostedGroup, CallDatabase], Awaitable[bytes]] | None = None
+    """Returns the response to a request for a database, which the local replica leads."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Flushing:
+    """A `LogStorage` that flushes the databases before a snapshot replaces their entries."""
+
+    storage: LogStorage
+    files: Files
+
+    async def write(self, group: GroupId, persist: Persist) -> None:
+        await self.storage.write(group, persist)
+
+    async def write_ahead(self, group: GroupId, index: int, data: bytes) -> None:
+        await self.files.flush()
+        await self.storage.write_ahead(group, index, data)
 
 
 class HostedGroup:
@@ -105,7 +126,10 @@ class HostedGroup:
         self.leaderless_since: float | None = None
         self.on_given_up: Callable[[], object] = lambda: None
         """Ends this node's session, before a new group can grant its locks again."""
-        self._machine: QueryMachine | None = None
+        self.machine: QueryMachine | None = None
+        self.files = Files({})
+        """The databases of the local replica."""
+        self._state: AppliedState | None = None
         self._awaiting_leader = TopicWaiters()
         self._remote_calls: dict[asyncio.Future[registry.Reply], ReplicaId | None] = {}
         """Pending remote calls, each with the leader that it was sent to; None for a search."""
@@ -128,17 +152,19 @@ class HostedGroup:
     ) -> None:
         """Start the local replica from `persisted`. Pass `birth` if the group may be unborn."""
         context = self._context
-        self._machine = context.make_machine()
+        self.machine = context.make_machine()
         self.birth = birth
         self.leaderless_since = context.clock.monotonic()
         uuid = self.witness.known
+        self._state = AppliedState(self.machine, index_offset=index_offset(uuid))
+        self.files = context.make_files(self.name, self.me)
         self.replica = ReplicaRunner(
             self.name,
             self.me,
             config=context.config.raft,
             persisted=persisted,
-            storage=storage,
-            state=AppliedState(self._machine, index_offset=index_offset(uuid)),
+            storage=storage and _Flushing(storage, self.files),
+            state=self._state,
             send=lambda to, message: context.send(uuid, to, message),
             on_role=self._role_changed,
             on_applied=self._applied,
@@ -159,7 +185,7 @@ class HostedGroup:
         """Stop and discard the local replica. The next one gets a new id."""
         logger.info("raft.replica_ended group=%s replica=%s: %s", self.name, self.me, reason)
         self.close()
-        self.replica = self._machine = self.birth = None
+        self.replica = self.machine = self._state = self.birth = None
         self.leaderless_since = None
         self.renew_id()
 
@@ -176,6 +202,7 @@ class HostedGroup:
         """Stop the local replica and wake all long polls."""
         if self.replica is not None:
             self.replica.close()
+        self.files.close()
         self._held.wake_all()
 
     def status(self) -> Status | None:
@@ -440,7 +467,7 @@ class HostedGroup:
         """
         if rejection := self._rejection(message.uuid):
             return rejection
-        replica, machine = self.replica, self._machine
+        replica, machine = self.replica, self.machine
         assert replica is not None, "otherwise the call was rejected"
         assert machine is not None, "there is one with each replica"
         try:
@@ -453,6 +480,28 @@ class HostedGroup:
         if message.wait <= 0:
             return GroupReply(Outcome.NOTHING)
         return await self._hold(message, machine)
+
+    async def call_database(self, message: CallDatabase) -> GroupReply:
+        """Serve a request for a database as the leader.
+
+        Raises:
+            RejectedError: nothing was changed.
+            RemoteProtocolError: the request is malformed.
+        """
+        if rejection := self._rejection(message.uuid):
+            return rejection
+        if self._context.serve is None:
+            raise RemoteProtocolError("this member keeps no databases")
+        try:
+            return GroupReply(Outcome.DONE, await self._context.serve(self, message))
+        except (NotLeaderError, ClosedError):
+            return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+        except IndeterminateError:
+            return GroupReply(Outcome.UNKNOWN)
+
+    async def await_rows(self, name: str, timeout: float) -> None:
+        """Wait until the database `name` changes or the local replica stops leading, at most `timeout`."""
+        await self._held.wait(name.encode(), timeout)
 
     async def _hold(self, message: QueryGroup, machine: QueryMachine) -> GroupReply:
         """Evaluate the query again whenever its object changes.
@@ -467,13 +516,13 @@ class HostedGroup:
         self._held_count += 1
         try:
             while True:
-                if not self.leads or self._machine is not machine:
+                if not self.leads or self.machine is not machine:
                     return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
                 left = ends_at - self._context.clock.monotonic()
                 if left <= 0 or not await self._held.wait(topic, left):
                     return GroupReply(Outcome.NOTHING)
                 if (
-                    self._machine is machine
+                    self.machine is machine
                     and (response := machine.query(message.data)) is not None
                 ):
                     return GroupReply(Outcome.DONE, response)
@@ -481,8 +530,13 @@ class HostedGroup:
             self._held_count -= 1
 
     def _applied(self) -> None:
-        assert self._machine is not None, "there is one with each replica"
-        self._held.wake(self._machine.take_changed())
+        assert self.machine is not None, "there is one with each replica"
+        assert self._state is not None, "there is one with each replica"
+        changes = self._state.take_rows()
+        self.files.catch_up(changes, self._state.versions, self._state.index)
+        self._held.wake(
+            (*self.machine.take_changed(), *(rows.name.encode() for _, rows in changes))
+        )
 
 
 def _birth_of(persisted: Persisted) -> Birth | None:

@@ -40,6 +40,8 @@ class Kind(IntEnum):
     """Closes `session`."""
     KEEP_SESSION = 5
     """A keep-alive, which restarts the time to live of `session`."""
+    ROWS = 6
+    """Changed `Rows` of a database. Only a leader proposes them."""
 
 
 class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -73,6 +75,20 @@ class Members(_Value, frozen=True):
     voters: tuple[str, ...] = ()
     outgoing: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
+
+
+class Rows(_Value, frozen=True):
+    """A part of a change of the database `name`, which takes effect with its last part.
+
+    The first change of a database is the image of a SQLite file, and each later one is a patchset.
+    """
+
+    name: str
+    base: int
+    """The index of the database's previous entry, or 0. The part is void after any other."""
+    part: int
+    is_last: bool
+    data: bytes
 
 
 class Snapshot(_Value, frozen=True):
@@ -201,13 +217,14 @@ _MESSAGES: Final[msgspec.msgpack.Decoder[AnyMessage]] = msgspec.msgpack.Decoder(
 _MEMBERS: Final = msgspec.msgpack.Decoder(Members)
 
 
-def encode(value: AnyMessage | Members | LogEntry | Snapshot) -> bytes:
+def encode(value: AnyMessage | Members | LogEntry | Rows | Snapshot) -> bytes:
     """Return the bytes of a message, or of one of its parts."""
     return _ENCODER.encode(value)
 
 
 decode_message: Final = exact_decoder(_MESSAGES, "a Raft message")
 decode_members: Final = exact_decoder(_MEMBERS, "members of a Raft group")
+decode_rows: Final = exact_decoder(msgspec.msgpack.Decoder(Rows), "the rows of a database")
 """These decode a peer's bytes, or raise `RemoteProtocolError`."""
 
 
@@ -332,8 +349,46 @@ class QueryGroup(WireMessage, frozen=True, tag=185):
     """Seconds that the caller waits, not counting `wait`."""
 
 
+class CallDatabase(WireMessage, frozen=True, tag=171):
+    """A request of `cache.durable` to the leader of a group. The response is `GroupReply`."""
+
+    group: str
+    uuid: bytes
+    name: str
+    data: bytes
+    wait: Seconds
+    """Long polling: seconds that the request may wait for a result."""
+    remaining: Seconds
+    """Seconds that the caller waits, not counting `wait`."""
+
+
+GroupRequest = CallGroup | QueryGroup | CallDatabase
+
+
+class CopyDatabase(WireMessage, frozen=True, tag=172):
+    """Read a database that the sender lacks, or continue with it. The response is `DatabasePiece`."""
+
+    group: str
+    uuid: bytes
+    number: int
+    """Identifies the copy."""
+    offset: int
+    versions: dict[str, int]
+    """The index that each database of the sender has reached."""
+
+
+class DatabasePiece(WireMessage, frozen=True, tag=173):
+    """Bytes of a database. The name is empty if the caller lacks none."""
+
+    applied: int
+    """The index up to which the sender's databases have all changes."""
+    name: str = ""
+    size: int = 0
+    data: bytes = b""
+
+
 class GroupReply(WireMessage, frozen=True, tag=186):
-    """Reply to `CallGroup` or `QueryGroup`."""
+    """Reply to a `GroupRequest`."""
 
     outcome: int
     """See `raft/calls.py`."""

@@ -11,11 +11,12 @@ from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.messages import (
+    CallDatabase,
     CallGroup,
     FindGroup,
     GroupReply,
+    GroupRequest,
     GroupView,
-    QueryGroup,
     ReplicaId,
 )
 from cache.cluster.raft.reports import explain_outage
@@ -50,7 +51,7 @@ class Route(Protocol):
         ...
 
     async def send(
-        self, request: CallGroup | QueryGroup, timeout: float, *, follows_hint: bool
+        self, request: GroupRequest, timeout: float, *, follows_hint: bool
     ) -> GroupReply:
         """Send `request` to the known leader, and return its reply.
 
@@ -136,7 +137,7 @@ class DirectRoute:
         return group.leader is not None and self.uuid != NO_GROUP
 
     async def send(
-        self, request: CallGroup | QueryGroup, timeout: float, *, follows_hint: bool
+        self, request: GroupRequest, timeout: float, *, follows_hint: bool
     ) -> GroupReply:
         """See `Route`."""
         group = self._group
@@ -156,12 +157,14 @@ class DirectRoute:
         return reply
 
     async def _send_to(
-        self, leader: ReplicaId, request: CallGroup | QueryGroup, timeout: float
+        self, leader: ReplicaId, request: GroupRequest, timeout: float
     ) -> GroupReply:
         group = self._group
         if leader == group.me:
             if isinstance(request, CallGroup):
                 return await group.call(request)
+            if isinstance(request, CallDatabase):
+                return await group.call_database(request)
             return await group.query(request)
         address = self._host.directory.address_of(leader)
         if address is None:

@@ -42,7 +42,7 @@ from cache.cluster.raft.outputs import (
     SnapshotMade,
     Transfer,
 )
-from cache.cluster.raft.sessions import Applied, AppliedState, Effect, PendingSnapshot
+from cache.cluster.raft.sessions import Applied, AppliedState, Effect
 from cache.cluster.raft.status import Status
 from cache.cluster.scope import Scope
 from cache.errors import (
@@ -54,6 +54,7 @@ from cache.errors import (
     OperationTimeoutError,
     OverloadedError,
     RejectedError,
+    StorageError,
 )
 from cache.logs import GuardedLogger
 
@@ -90,7 +91,7 @@ class ReplicaRunner:
         storage: None for an in-memory replica, which needs a new id at each start.
         send: sends a message, best effort; must not raise or block.
         on_role: called when this replica's role, term or leader changes.
-        on_applied: called when the applied state changes.
+        on_applied: called when the applied state changes. A `StorageError` halts the replica.
     """
 
     def __init__(
@@ -124,7 +125,6 @@ class ReplicaRunner:
         self._writing = False
         self._write_task: asyncio.Task[None] | None = None
         self._snapshot_task: asyncio.Task[None] | None = None
-        self._piece_bytes = config.snapshot_chunk_bytes
         self._machine = Consensus(group, me, config, persisted, rng=rng, now=clock.monotonic())
         self._driver: Driver[Event, Output] = Driver(
             self._machine,
@@ -142,6 +142,11 @@ class ReplicaRunner:
         """Stop the replica. Pending requests fail as indeterminate."""
         self._stop("it was closed")
 
+    def halt(self, error: Exception) -> None:
+        """Stop the replica, because its disk has failed."""
+        logger.error("raft.halted group=%s", self.group, exc_info=error)
+        self._stop(f"a write failed: {error}")
+
     async def wait_written(self) -> None:
         """Wait for the last write of a closed replica."""
         if self._write_task is not None:
@@ -156,6 +161,11 @@ class ReplicaRunner:
     def leader(self) -> ReplicaId | None:
         """The leader that this replica knows, or None."""
         return self._machine.leader
+
+    @property
+    def term(self) -> int:
+        """The latest term that this replica knows."""
+        return self._machine.term
 
     @property
     def last_index(self) -> int:
@@ -273,7 +283,7 @@ class ReplicaRunner:
                 self._perform(output)
                 continue
             if output.snapshot is not None:
-                # The store takes one snapshot at a time, and a `Restore` may replace the frozen state.
+                # The store takes one snapshot at a time.
                 self._abandon_snapshot()
             if self._storage is not None:
                 self._writing = True
@@ -284,8 +294,8 @@ class ReplicaRunner:
     async def _write(self, storage: LogStorage, persist: Persist) -> None:
         try:
             await storage.write(self.group, persist)
-        except Exception as error:  # noqa: BLE001  # `_halt` logs it.
-            self._halt(error)
+        except Exception as error:  # noqa: BLE001  # `halt` logs it.
+            self.halt(error)
             return
         try:
             self._writing = False
@@ -297,10 +307,6 @@ class ReplicaRunner:
     def _halt_on_exit(self) -> None:
         """Stop, because the replica may have dropped a write to its disk, or skipped an entry."""
         self._stop("a signal handler has interrupted it")
-
-    def _halt(self, error: Exception) -> None:
-        logger.error("raft.halted group=%s", self.group, exc_info=error)
-        self._stop(f"a write failed: {error}")
 
     def _perform(self, output: Output) -> None:
         match output:
@@ -328,17 +334,15 @@ class ReplicaRunner:
     def _begin_snapshot(self, index: int) -> None:
         """Begin a snapshot, unless one is under way. If each request restarted it, it might never finish."""
         if self._snapshot_task is None:
-            making = self._make_snapshot(index, self._state.freeze(self._piece_bytes))
+            making = self._make_snapshot(index, self._state.snapshot())
             self._snapshot_task = self._scope.spawn(making, name=f"raft.snapshot.{self.group}")
 
-    async def _make_snapshot(self, index: int, pending: PendingSnapshot) -> None:
-        while (data := pending.advance()) is None:  # noqa: ASYNC110  # It does not poll.
-            await asyncio.sleep(0)
+    async def _make_snapshot(self, index: int, data: bytes) -> None:
         if self._storage is not None:
             try:
                 await self._storage.write_ahead(self.group, index, data)
-            except Exception as error:  # noqa: BLE001  # `_halt` logs it.
-                self._halt(error)
+            except Exception as error:  # noqa: BLE001  # `halt` logs it.
+                self.halt(error)
                 return
         self._snapshot_task = None
         self._driver.post(SnapshotMade(index, data))
@@ -358,7 +362,10 @@ class ReplicaRunner:
     def _notify_applied(self) -> None:
         self._machine.due_at = self._state.due_at
         if self._on_applied is not None:
-            self._on_applied()
+            try:
+                self._on_applied()
+            except StorageError as error:
+                self.halt(error)
 
     def _resolve(self, request: int, applied: Applied) -> None:
         future = self._requests.pop(request, None)

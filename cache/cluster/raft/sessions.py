@@ -14,16 +14,15 @@ Source: Ongaro's dissertation, 2014, §6.3.
 
 from __future__ import annotations
 
-import io
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final, Protocol
 
 import msgspec
 
-from cache.cluster.raft.messages import Kind, LogEntry
+from cache.cluster.raft.messages import Kind, LogEntry, Rows, decode_rows
 
 SESSIONS_MAX: Final = 100_000
 """Limit of open sessions in one group. Further ones are rejected."""
@@ -62,14 +61,6 @@ class StateMachine(Protocol):
         """Return the whole state; equal states give equal bytes."""
         ...
 
-    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
-        """Return an upper bound of the size of the present `snapshot`, and that snapshot in pieces.
-
-        A piece has approximately `piece_bytes`, and is encoded on demand. Later commands do not change the
-        pieces. The iterator is invalid after the next `freeze` or `restore`.
-        """
-        ...
-
     def restore(self, data: bytes) -> None:
         """Replace the state by one that `snapshot` returned."""
         ...
@@ -95,7 +86,7 @@ class Applied:
 
     effect: Effect
     response: bytes = b""
-    """The state machine's response, or the number of an opened session as text."""
+    """The state machine's response, or as text the number of a new session or the version of a database."""
 
 
 @dataclass(slots=True)
@@ -107,33 +98,13 @@ class _Session:
     responses: dict[int, bytes] = field(default_factory=dict)
 
 
-class PendingSnapshot:
-    """Assembles a snapshot piece by piece.
+class _Saved(msgspec.Struct, array_like=True):
+    """The data of a snapshot."""
 
-    Args:
-        empty: the snapshot with an empty machine state, which takes its last two bytes.
-        size_bytes_max: an upper bound of the size of the machine state.
-        pieces: the machine state.
-    """
-
-    def __init__(self, empty: bytes, size_bytes_max: int, pieces: Iterator[bytes]) -> None:
-        self._pieces = pieces
-        # MessagePack's "bin 32" has four bytes of length, which are known only at the end.
-        head = empty[:-2] + b"\xc6" + bytes(4)
-        # A final `join`, or a buffer that grows, would copy all pieces in one step. `BytesIO` copies neither
-        # its initial nor its final value, and the system provides the zeroed pages at their first use.
-        self._buffer = io.BytesIO(bytes(len(head) + size_bytes_max))
-        self._start = self._buffer.write(head)
-
-    def advance(self) -> bytes | None:
-        """Encode one piece, or return the snapshot if it is complete."""
-        if (piece := next(self._pieces, None)) is not None:
-            self._buffer.write(piece)
-            return None
-        size = self._buffer.truncate() - self._start
-        self._buffer.seek(self._start - 4)
-        self._buffer.write(size.to_bytes(4, "big"))
-        return self._buffer.getvalue()
+    index: int
+    sessions: list[tuple[int, float, float, int, list[tuple[int, bytes]]]]
+    state: bytes
+    versions: dict[str, int] = {}
 
 
 class AppliedState:
@@ -149,6 +120,9 @@ class AppliedState:
         """Index of the last applied entry."""
         self.is_used = False
         """Whether a session, a command or a snapshot was applied."""
+        self.versions: dict[str, int] = {}
+        """The index of the last change of each database. Their rows are in files, see `files.py`."""
+        self._rows: list[tuple[int, Rows]] = []
         self._machine = machine
         self._index_offset = index_offset
         self._sessions: dict[int, _Session] = {}
@@ -182,34 +156,44 @@ class AppliedState:
                 return self._close(entry)
             case Kind.KEEP_SESSION:
                 return self._keep(entry)
+            case Kind.ROWS:
+                return self._change_rows(entry)
             case Kind.NOOP | Kind.MEMBERS:
                 return Applied(Effect.APPLIED)
 
+    def take_rows(self) -> list[tuple[int, Rows]]:
+        """Return the changes of databases since the last call, each with its index."""
+        rows, self._rows = self._rows, []
+        return rows
+
+    def _change_rows(self, entry: LogEntry) -> Applied:
+        rows = decode_rows(entry.data)
+        if rows.base != self.versions.get(rows.name, 0):
+            return Applied(Effect.DISCARDED)
+        self.versions[rows.name] = entry.index
+        self._rows.append((entry.index, rows))
+        return Applied(Effect.APPLIED, str(entry.index).encode())
+
     def snapshot(self) -> bytes:
         """Return sessions and state; equal on all replicas that applied the same entries."""
-        return self._encode(self._machine.snapshot())
-
-    def freeze(self, piece_bytes: int) -> PendingSnapshot:
-        """Begin a snapshot of the present state. Entries may be applied while it is encoded."""
-        return PendingSnapshot(self._encode(b""), *self._machine.freeze(piece_bytes))
-
-    def _encode(self, state: bytes) -> bytes:
         sessions = [
             (number, one.lifetime, one.ends_at, one.finished_through, sorted(one.responses.items()))
             for number, one in sorted(self._sessions.items())
         ]
-        return msgspec.msgpack.encode((self.index, sessions, state))
+        saved = _Saved(self.index, sessions, self._machine.snapshot(), self.versions)
+        return msgspec.msgpack.encode(saved)
 
     def restore(self, data: bytes) -> None:
         """Replace sessions and state with a result of `snapshot`."""
         self.is_used = True
-        self.index, sessions, state = _SNAPSHOTS.decode(data)
+        saved = msgspec.msgpack.decode(data, type=_Saved)
+        self.index, self.versions = saved.index, saved.versions
         self._sessions = {
             number: _Session(lifetime, ends_at, finished_through, dict(responses))
-            for number, lifetime, ends_at, finished_through, responses in sessions
+            for number, lifetime, ends_at, finished_through, responses in saved.sessions
         }
         self._none_ends_before = self._first_end()
-        self._machine.restore(state)
+        self._machine.restore(saved.state)
 
     # -- sessions --------------------------------------------------------------------------------
 
@@ -292,8 +276,3 @@ def _read_lifetime(data: bytes) -> float:
     except ValueError:
         return LIFETIME_MAX
     return lifetime if 0 < lifetime < LIFETIME_MAX else LIFETIME_MAX
-
-
-_SNAPSHOTS: Final = msgspec.msgpack.Decoder(
-    tuple[int, list[tuple[int, float, float, int, list[tuple[int, bytes]]]], bytes]
-)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cache.cluster.raft.giving_up import GivingUp
 from cache.cluster.raft.host import RaftHost
-from cache.cluster.raft.messages import GroupReply, QueryGroup
+from cache.cluster.raft.messages import CallGroup, GroupReply
 from cache.cluster.raft.route import DirectRoute, LongPolls
 from cache.cluster.relay.messages import GiveUpGroup, GroupLocated, LocateGroup, RelayToLeader
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
@@ -56,7 +56,7 @@ class GroupRelay:
     async def _on_relay(self, message: RelayToLeader, _: Peer) -> GroupReply:
         request, hold = message.request, 0.0
         route = self._routes[self._host.group(request.group).name]
-        if isinstance(request, QueryGroup) and (hold := request.wait):
+        if not isinstance(request, CallGroup) and (hold := request.wait):
             if self._polls.count >= self._rpc.in_flight_max // 2:
                 # All workers share one connection to the leader. Their keep-alives must still pass.
                 await asyncio.sleep(hold * self._rng.random())

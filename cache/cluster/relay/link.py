@@ -16,8 +16,8 @@ from cache.cluster.ids import Address
 from cache.cluster.raft.directory import request_timeout
 from cache.cluster.raft.route import LongPolls
 from cache.cluster.raft.status import GroupInfo
-from cache.cluster.relay.messages import GiveUpGroup
-from cache.cluster.relay.route import RelayedRoute, Send
+from cache.cluster.relay.messages import Attend, Attended, GiveUpGroup
+from cache.cluster.relay.route import RelayedRoute, Send, expect
 from cache.cluster.system import system_environment
 from cache.cluster.wire.registry import Reply, Request
 from cache.features.drivers import drive
@@ -45,8 +45,13 @@ class MemberLink(LoopGroups[GroupCaller]):
     ) -> None:
         self.send = send
         self.environment = environment or system_environment()
+        self.rng = self.environment.seed("jobs")
         self._polls = LongPolls()
         super().__init__(config, self.environment.clock, check)
+
+    async def attend(self, message: Attend, timeout: float) -> Address:
+        """See `WorkLink.attend`."""
+        return Address(expect(await self.send(None, message, timeout), Attended).address)
 
     def _make_group(self, name: str) -> GroupCaller:
         return GroupCaller(

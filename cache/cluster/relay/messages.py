@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cache.cluster.raft.messages import CallGroup, QueryGroup
-from cache.cluster.wire.messages import Failure, Seconds, WireMessage
+from cache.cluster.raft.messages import GroupRequest
+from cache.cluster.wire.messages import Seconds, WireMessage
 
 
 class LocateGroup(WireMessage, frozen=True, tag=260):
@@ -33,7 +33,7 @@ class GroupLocated(WireMessage, frozen=True, tag=261):
 class RelayToLeader(WireMessage, frozen=True, tag=262):
     """Send a request to the leader that the member knows, once. The response is `GroupReply`."""
 
-    request: CallGroup | QueryGroup
+    request: GroupRequest
 
 
 class GiveUpGroup(WireMessage, frozen=True, tag=263):
@@ -44,52 +44,28 @@ class GiveUpGroup(WireMessage, frozen=True, tag=263):
     assume_dead: bool
 
 
-class CallWorker(WireMessage, frozen=True, tag=264):
-    """Like `CallShard`, for one of the member's workers. The response is `Called`."""
-
-    worker: str
-    request: bytes
-    timeout: Seconds
-
-
-class TakeCalls(WireMessage, frozen=True, tag=265):
-    """Collect the calls for a worker, which counts as alive while this connection lasts.
-
-    The response is `TakenCalls`. It comes early when the members change.
-    """
+class Attend(WireMessage, frozen=True, tag=270):
+    """Show that a worker lives for as long as this connection lasts. The response is `Attended`."""
 
     application: str
     worker: str
-    has_board: bool
-    """Whether the worker serves the dashboard's page on durable work."""
-    hold: Seconds | None
-    """Long polling: seconds that the member may wait for a call. None: the worker takes no more calls."""
+    """Empty to learn only the member's address."""
+    is_leaving: bool = False
 
 
-class TakenCalls(WireMessage, frozen=True, tag=266):
-    """Calls that no other response contains."""
+class Attended(WireMessage, frozen=True, tag=271):
+    """The member's advertised address."""
 
     address: str
-    """The member's advertised address."""
-    calls: list[tuple[int, bool, bytes]]
-    """For each call: its number, whether it is for the board, and its request."""
 
 
-class FinishCall(WireMessage, frozen=True, tag=267):
-    """The outcome of a taken call. The response is `Done`."""
+class FindWorker(WireMessage, frozen=True, tag=272):
+    """Ask a member whether a worker is connected to it. The response is `FoundWorker`."""
 
     worker: str
-    number: int
-    outcome: bytes | Failure
 
 
-class FindDead(WireMessage, frozen=True, tag=268):
-    """Run `WorkLink.find_dead` on the member. The response is `FoundDead`."""
+class FoundWorker(WireMessage, frozen=True, tag=273):
+    """Reply to `FindWorker`."""
 
-    addresses: dict[str, str]
-
-
-class FoundDead(WireMessage, frozen=True, tag=269):
-    """The names of those that are dead."""
-
-    names: list[str]
+    is_present: bool

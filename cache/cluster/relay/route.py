@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from cache.cluster.ids import Address
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
-from cache.cluster.raft.messages import CallGroup, GroupReply, QueryGroup
+from cache.cluster.raft.messages import GroupReply, GroupRequest
 from cache.cluster.relay.messages import GroupLocated, LocateGroup, RelayToLeader
 from cache.cluster.scope import Scope
 from cache.cluster.wire.registry import Reply, Request
@@ -68,7 +68,7 @@ class RelayedRoute:
             await asyncio.sleep(timeout)
 
     async def send(
-        self, request: CallGroup | QueryGroup, timeout: float, *, follows_hint: bool
+        self, request: GroupRequest, timeout: float, *, follows_hint: bool
     ) -> GroupReply:
         """See `Route`. The member follows no hint, and searches instead."""
         try:

@@ -19,7 +19,7 @@ from cache.errors import RemoteProtocolError
 
 T = TypeVar("T")
 
-PROTOCOL_VERSION: Final = 5
+PROTOCOL_VERSION: Final = 6
 """Raise it with every change of the wire. A test pins the schema of each version."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=86_400)]

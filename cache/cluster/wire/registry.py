@@ -19,7 +19,6 @@ from cache.cluster.calls.messages import (
 from cache.cluster.client.messages import (
     Called,
     CallMap,
-    CallShard,
     Drain,
     Inspect,
     Inspected,
@@ -46,7 +45,10 @@ from cache.cluster.placement.messages import (
     Stored,
 )
 from cache.cluster.raft.messages import (
+    CallDatabase,
     CallGroup,
+    CopyDatabase,
+    DatabasePiece,
     DiscardGroup,
     Enlisted,
     EnlistReplica,
@@ -63,16 +65,14 @@ from cache.cluster.raft.messages import (
     ReserveMember,
 )
 from cache.cluster.relay.messages import (
-    CallWorker,
-    FindDead,
-    FinishCall,
-    FoundDead,
+    Attend,
+    Attended,
+    FindWorker,
+    FoundWorker,
     GiveUpGroup,
     GroupLocated,
     LocateGroup,
     RelayToLeader,
-    TakeCalls,
-    TakenCalls,
 )
 from cache.cluster.replication.messages import Reconcile, Replicate, Replicated, Written
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection, Traced
@@ -91,8 +91,8 @@ Request = (
     Internal
     | (Read | Run | WatchMarks)
     | (FindGroup | KnowGroup | DiscardGroup | ReserveMember | EnlistReplica | OfferGroup)
-    | (CallGroup | QueryGroup | CallMap | CallShard | Inspect | Drain)
-    | (LocateGroup | RelayToLeader | GiveUpGroup | CallWorker | TakeCalls | FinishCall | FindDead)
+    | (CallGroup | QueryGroup | CallDatabase | CopyDatabase | CallMap | Inspect | Drain)
+    | (LocateGroup | RelayToLeader | GiveUpGroup | Attend | FindWorker)
     | (Verify | EditRows | LoadRows | Execute)
     | (RequestApproval | ReviewJoins | Traced)
     | (ListDumps | ReadDump | EndImport)
@@ -103,7 +103,7 @@ Reply = (
     (Failure | Done | PushPull | Looking | CalledBack | MembersCompared)
     | (Report | Stored | Renewed | Replicated | Written | Values | Ran | Marks | Routes)
     | (GroupView | Enlisted | OfferReply | GroupReply | Called | Inspected | JoinVerdict)
-    | (GroupLocated | TakenCalls | FoundDead | Offer | Verified | Outcomes)
+    | (GroupLocated | DatabasePiece | Attended | FoundWorker | Offer | Verified | Outcomes)
 )
 """Messages that respond to a request."""
 

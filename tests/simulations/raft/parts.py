@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator
 
 import msgspec
 
@@ -78,11 +77,6 @@ class Registers:
         return msgspec.msgpack.encode(
             (self.chain, sorted(self.values.items()), sorted(self.applied.items()))
         )
-
-    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
-        """Return the size of the present snapshot, and its pieces."""
-        data = self.snapshot()
-        return len(data), (data[at : at + piece_bytes] for at in range(0, len(data), piece_bytes))
 
     def restore(self, data: bytes) -> None:
         """Replace the state with a snapshot."""

@@ -1,27 +1,28 @@
-"""Workers on several hosts, with a Raft group as their store."""
-
-from __future__ import annotations
+"""Workers on several hosts, each with a node that keeps their database in Raft."""
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any
 
+import apsw
 import pytest
 
 from cache.cluster import LimitsConfig
+from cache.cluster.config.consistent import ConsistentConfig
+from cache.cluster.config.raft import RaftConfig
+from cache.cluster.raft.files import File
 from cache.durable import App, AppConfig, Entity, call_id, signal, token
-from cache.durable.errors import FencedError
-from cache.durable.store import SHARD_COUNT, ShardWrite, shard_of
-from cache.errors import ConfigError, IndeterminateError, NoQuorumError, OverloadedError
-from tests.simulations.work import run_seed
-from tests.unit.durable.worlds import Cluster, Worker, simulate_cluster, wait
+from cache.durable.data.requests import Cancel
+from cache.durable.databases.raft import messages
+from cache.errors import IndeterminateError, NoQuorumError, OverloadedError, RemoteProtocolError
+from tests.unit.durable.clusters import simulate_cluster
 
 pytestmark = pytest.mark.slow
 
-Events = list[tuple[str, int]]
-"""The call id and the token of each start of a step, and "up" or "down" for the singleton."""
+MIB = 1024 * 1024
+SHORT_LOG = ConsistentConfig.local(
+    raft=RaftConfig(snapshot_interval=20, snapshot_trailing=2, snapshot_chunk_bytes=20_000)
+)
 
 
 class Counter(Entity):
@@ -33,13 +34,15 @@ class Counter(Entity):
 
 
 class Code:
-    def __init__(self, events: Events, config: AppConfig) -> None:
+    """`events` gets the call id of each start of a step, or "up" or "down" for the singleton."""
+
+    def __init__(self, events, config):
         app = self.app = App("local://", config)
 
         @app.task
         async def step(seconds: float) -> int:
-            events.append((call_id(), token()))
-            await wait(seconds)
+            events.append((call_id(), self))
+            await asyncio.sleep(seconds)
             return token()
 
         @app.task
@@ -53,89 +56,63 @@ class Code:
 
         @app.task
         async def fill(size_bytes: int) -> bytes:
-            await wait(1)
+            await asyncio.sleep(1)
             return bytes(size_bytes)
 
         @app.singleton
         async def only() -> None:
-            events.append(("up", token()))
+            events.append(("up", self))
             try:
                 await asyncio.Event().wait()
             except asyncio.CancelledError:
-                events.append(("down", token()))
+                events.append(("down", self))
                 raise
 
-        @app.task
-        async def delegate(data: bytes) -> int:
-            await signal("go")
-            await self.counter.add(1)
-            child = await hold.submit(data)
-            await child.send("early")
-            await child.send("go")
-            return await child.result()
-
-        self.flow, self.hold, self.delegate, self.fill = flow, hold, delegate, fill
-        self.counters = app.entity(Counter)
-        self.counter = self.counters["a"]
+        self.flow, self.hold, self.fill = flow, hold, fill
+        self.counter = app.entity(Counter)["a"]
 
 
-Scenario = Callable[[Cluster[Code], Events], Coroutine[Any, Any, None]]
-
-
-def on_cluster(size: int = 3, **settings: Any) -> Callable[[Scenario], Callable[[], None]]:
-    def decorate(scenario: Scenario) -> Callable[[], None]:
-        def test() -> None:
-            events: Events = []
-            load = partial(Code, events, AppConfig(session_ttl=2, **settings))
-            simulate_cluster(load, lambda cluster: scenario(cluster, events), size=size)
+def on_cluster(config=None, **settings):
+    def decorate(scenario):
+        def test():
+            events = []
+            load = partial(Code, events, config or AppConfig())
+            simulate_cluster(load, lambda cluster: scenario(cluster, events), **settings)
 
         return test
 
     return decorate
 
 
-def steps(events: Events) -> list[str]:
+def steps(events):
     return [name for name, _ in events if name not in ("up", "down")]
 
 
-def other_than(cluster: Cluster[Code], worker: Worker[Code]) -> Worker[Code]:
-    return next(one for one in cluster.running if one is not worker)
+async def executor(cluster, events, name):
+    """Wait for an event, and return the worker that had it last."""
+    await cluster.until(lambda: name in dict(events))
+    return next(one for one in cluster.workers if one.code is dict(events)[name])
+
+
+def rows_of(worker):
+    """Return all rows of a voter's database."""
+    connection = worker.node._services.consensus.host.group("main").files.get("app").connection
+    tables = connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall()
+    return {name: set(connection.execute(f"SELECT * FROM {name}")) for (name,) in tables}
 
 
 @on_cluster()
-async def test_calls_from_every_member_reach_one_entity(
-    cluster: Cluster[Code], events: Events
-) -> None:
+async def test_calls_from_every_member_reach_one_entity(cluster, events):
     workers = await cluster.start_all()
 
     replies = await asyncio.gather(*(one.run(one.code.counter.add(1)) for one in workers * 33))
 
     assert list(range(1, 100)) == sorted(replies)
+    await cluster.until(lambda: rows_of(workers[0]) == rows_of(workers[1]) == rows_of(workers[2]))
 
 
 @on_cluster()
-async def test_every_member_names_the_owner_of_each_shard_and_entity(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    workers = await cluster.start_all()
-    await workers[0].run(workers[0].code.counter.add(1))
-    await wait(2)
-
-    async def look(app: App) -> tuple[list[str | None], dict[str, int]]:
-        return app.owners(), (await app.report()).entities()
-
-    views = [await one.run(look(one.code.app)) for one in workers]
-
-    owners, entities = views[0]
-    assert [views[0]] * 3 == views
-    assert {"Counter/a": shard_of("Counter/a")} == entities
-    assert [f"{cluster.owner(shard).process.host}:7400" for shard in range(SHARD_COUNT)] == owners
-
-
-@on_cluster()
-async def test_a_worker_starts_before_the_group_exists(
-    cluster: Cluster[Code], events: Events
-) -> None:
+async def test_a_worker_starts_before_the_group_exists(cluster, events):
     first = await cluster.start()
 
     with pytest.raises(NoQuorumError, match="waits for 3 members, sees 1"):
@@ -146,167 +123,91 @@ async def test_a_worker_starts_before_the_group_exists(
 
 
 @on_cluster()
-async def test_a_killed_owner_is_replaced_within_a_second(
-    cluster: Cluster[Code], events: Events
-) -> None:
+async def test_an_idle_cluster_writes_nothing(cluster, events):
     await cluster.start_all()
-    for key in "abcdef":  # Some of these owners also lead the group.
-        owner = cluster.owner(shard_of(key))
-        caller = other_than(cluster, owner)
+    await asyncio.sleep(2)
+    before = cluster.leader().node.consistent.info()["main"].applied
+
+    await asyncio.sleep(10)
+
+    assert before == cluster.leader().node.consistent.info()["main"].applied
+
+
+@on_cluster()
+async def test_the_run_of_a_killed_worker_goes_on_within_a_second(cluster, events):
+    for key in "abcdef":  # Some of these workers also lead the group.
+        caller = (await cluster.start_all())[0]
         events.clear()
-        run = await caller.run(caller.code.flow.options(key=key).submit(3))
-        await wait(1)
+        await caller.run(caller.code.flow.options(key=key).submit(3))
+        victim = await executor(cluster, events, f"{key}/2")
+        election = 0.3 * (victim is cluster.leader())
 
-        owner.kill()
+        victim.kill()
 
-        assert await cluster.until(lambda: len(steps(events)) == 3) <= 1
-        first, second, third = await caller.run(run.result())
+        assert await cluster.until(lambda: len(steps(events)) == 3) <= 1 + election
+        other = cluster.running[0]
+        first, second, third = await other.run(other.code.flow.run(key).result())
         assert first < second == third
         assert [f"{key}/{place}" for place in (1, 2, 2, 3)] == steps(events)
-        await cluster.start_all()
 
 
 @on_cluster()
-async def test_a_paused_owner_stores_nothing_after_its_successor(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    await cluster.start_all()
-    owner = cluster.owner(shard_of("k"))
-    caller = other_than(cluster, owner)
-    run = await caller.run(caller.code.flow.options(key="k").submit(1))
-    await wait(0.5)
+async def test_a_paused_host_stores_nothing_after_its_successor(cluster, events):
+    caller = (await cluster.start_all())[0]
+    await caller.run(caller.code.flow.options(key="k").submit(1))
+    victim = await executor(cluster, events, "k/2")
+    other = cluster.other_than(victim)
 
-    owner.process.pause()
-    tokens = await caller.run(run.result())
-    owner.process.resume()
-    await wait(1)
-    await cluster.until(cluster.is_settled)
+    victim.process.pause()
+    tokens = await other.run(other.code.flow.run("k").result())
+    victim.process.resume()
+    await cluster.settle()
 
     assert tokens[0] < tokens[1] == tokens[2]
+    assert tokens == await victim.run(victim.code.flow.run("k").result())
     assert ["k/1", "k/2", "k/2", "k/3"] == steps(events)
-    assert tokens == await owner.run(owner.code.app.run("k").result())
 
 
-@on_cluster()
-async def test_a_minority_stops_its_singleton_and_refuses_calls(
-    cluster: Cluster[Code], events: Events
-) -> None:
+@on_cluster(AppConfig(session_ttl=2))
+async def test_a_minority_stops_its_singleton_and_refuses_calls(cluster, events):
     await cluster.start_all()
-    owner = cluster.owner(shard_of("only"))
-    other, before = other_than(cluster, owner), owner.owned()[shard_of("only")]
+    owner = await executor(cluster, events, "up")
+    other = cluster.other_than(owner)
     events.clear()
 
     cluster.isolate(owner)
-    assert await cluster.until(lambda: ("down", before) in events) <= 2
-    await cluster.until(lambda: len(events) == 2)
-    await wait(6)
+    assert await cluster.until(lambda: ("down", owner.code) in events) <= 2
+    await asyncio.sleep(15)
 
-    assert {} == owner.owned()
     with pytest.raises(NoQuorumError):
         await owner.run(owner.code.counter.add(10))
     assert 1 == await other.run(other.code.counter.add(1))
     cluster.world.network.heal()
-    await cluster.until(cluster.is_settled)
+    await cluster.settle()
     assert 2 == await owner.run(owner.code.counter.add(1))
     assert ["down", "up"] == sorted(name for name, _ in events)
 
 
 @on_cluster()
-async def test_work_resumes_after_a_split_without_any_majority(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    one, *_others = await cluster.start_all()
-    assert 1 == await one.run(one.code.counter.add(1))
-    before = one.owned()
+async def test_a_split_without_a_majority_interrupts_no_body(cluster, events):
+    one, *_ = await cluster.start_all()
+    run = await one.run(one.code.flow.options(key="k").submit(10))
+    await executor(cluster, events, "k/2")
 
     cluster.world.network.partition([[host] for host in cluster.hosts])
-    await wait(20)
-    assert [{}] * 3 == [worker.owned() for worker in cluster.running]
+    await asyncio.sleep(20)
     cluster.world.network.heal()
+    await cluster.settle()
 
-    assert 2 == await one.run(one.code.counter.add(1))
-    await cluster.until(cluster.is_settled)
-    assert not before.items() & one.owned().items()
-
-
-@on_cluster()
-async def test_the_loss_of_the_leader_interrupts_no_body_elsewhere(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    workers = await cluster.start_all()
-    (leader,) = (
-        one for one in workers if one.node and one.node.consistent.info()["main"].role == "leader"
-    )
-    other = other_than(cluster, leader)
-    key = next(key for key in "abcdefghij" if shard_of(key) in other.owned())
-    run = await other.run(other.code.flow.options(key=key).submit(10))
-
-    cluster.isolate(leader)
-
-    assert 1 == len(set(await other.run(run.result())))
-    assert [f"{key}/{place}" for place in (1, 2, 3)] == steps(events)
-
-
-@on_cluster(size=4)
-async def test_a_join_moves_shards_without_interrupting_a_body(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    workers = [await cluster.start() for _ in range(3)]
-    await cluster.until(cluster.is_settled)
-    one, keys = workers[0], [f"k{number}" for number in range(20)]
-    runs = [await one.run(one.code.flow.options(key=key).submit(5)) for key in keys]
-    before = [set(worker.owned()) for worker in workers]
-
-    new = await cluster.start()
-
-    busy = {shard_of(name) for name in (*keys, "only")}
-    members = [worker.code.app._caller.member for worker in workers]
-    await cluster.until(new.owned)
-    await wait(2)
-    assert all(member and busy.issuperset(member.store.unwanted()) for member in members)
-    assert [1] * 20 == [len(set(await one.run(run.result()))) for run in runs]
-    assert 60 == len(steps(events))
-    assert all(set(worker.owned()) <= held for worker, held in zip(workers, before, strict=True))
-    assert SHARD_COUNT == sum(len(worker.owned()) for worker in cluster.running)
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_all_shards_are_in_balance_within_two_seconds_of_a_join_a_leave_or_a_kill(
-    seed: int,
-) -> None:
-    """In balance, each shard is served once, and each worker has its even share, give or take a third."""
-
-    async def scenario(cluster: Cluster[Code]) -> list[float]:
-        one, *_others = [await cluster.start() for _ in range(3)]
-        await cluster.until(cluster.is_settled)
-        for number in range(20):
-            await one.run(one.code.hold.options(key=f"k{number}").submit(b""))
-
-        async def seconds_to_balance(change: Callable[[], Awaitable[object]]) -> float:
-            began_at = cluster.world.now
-            await change()
-            await cluster.until(cluster.is_settled)
-            shares = [len(worker.owned()) * len(cluster.running) for worker in cluster.running]
-            assert [pytest.approx(SHARD_COUNT, rel=1 / 3)] * len(shares) == shares
-            return cluster.world.now - began_at
-
-        async def kill() -> None:
-            cluster.running[0].kill()
-
-        changes = (cluster.start, one.close, cluster.start, kill)
-        return [await seconds_to_balance(change) for change in changes]
-
-    load = partial(Code, [], AppConfig())
-    assert max(seconds := simulate_cluster(load, scenario, size=4, seed=seed)) <= 2, seconds
+    assert 1 == len(set(await one.run(run.result())))
+    assert ["k/1", "k/2", "k/3"] == steps(events)
 
 
 @on_cluster()
-async def test_work_survives_a_power_cut_of_all_hosts(
-    cluster: Cluster[Code], events: Events
-) -> None:
+async def test_work_survives_a_power_cut_of_all_hosts(cluster, events):
     one, *_ = await cluster.start_all()
     await one.run(one.code.flow.options(key="k").submit(3))
-    await wait(1)
+    await executor(cluster, events, "k/2")
     await one.run(one.code.counter.add(7))
 
     for worker in cluster.running:
@@ -314,63 +215,71 @@ async def test_work_survives_a_power_cut_of_all_hosts(
     one, *_ = await cluster.start_all()
 
     assert 7 == await one.run(one.code.counter.add(0))
-    await one.run(one.code.app.run("k").result())
+    await one.run(one.code.flow.run("k").result())
     assert ["k/1", "k/2", "k/2", "k/3"] == steps(events)
 
 
-@on_cluster()
-async def test_an_app_that_closes_leaves_its_node_running(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    one, two, _three = await cluster.start_all()
-    await one.run(one.code.counter.add(1))
-    member = two.code.app._caller.member
-    assert member is not None
-    late = ShardWrite(*min(two.owned().items()), {b"late": b""})
+@pytest.mark.parametrize("data_dir", ["/data", None])
+def test_a_voter_that_missed_the_log_gets_the_file_and_can_lead(data_dir):
+    async def scenario(cluster):
+        await cluster.start_all()
+        first = cluster.leader()
+        late = cluster.other_than(first)
+        late.kill()
+        for number in range(60):
+            await first.run(first.code.hold.options(key=f"k{number}").submit(bytes(5000)))
 
-    for worker in (one, two):
-        await worker.run(worker.code.app.close())
-    with pytest.raises(FencedError):  # The group has evicted that member, although its node runs.
-        await two.run(member.store.write([late]))
-    await one.run(one.code.app.start())
+        late = (await cluster.start_all())[-1]
+        await cluster.until(lambda: late.node.consistent.info()["main"].role == "follower")
+        await cluster.until(lambda: late.node.consistent.info()["main"].applied > 60)
+        await cluster.until(lambda: rows_of(late) == rows_of(first))
+        await asyncio.sleep(5)
+        first.kill()
 
-    assert 2 == await one.run(one.code.counter.add(1))
-    assert {} == (await two.run(two.code.app.report())).counts()
-    twin = App(one.node or "")
-    with pytest.raises(ConfigError, match="an app named 'app' already runs on this node"):
-        await one.run(twin.start())
-    assert 3 == await one.run(one.code.counter.add(1))
+        for number in range(60):
+            await late.run((run := late.code.hold.run(f"k{number}")).send("go"))
+            assert 5000 == await late.run(run.result())
 
-
-@on_cluster()
-async def test_an_app_that_closed_during_a_split_is_evicted_afterwards(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    one, two, three = await cluster.start_all()
-    assert one.node is not None
-    await one.run(one.node.consistent.lock("keeps the session").acquire())
-
-    cluster.isolate(one)
-    await one.run(one.code.app.close())
-    cluster.world.network.heal()
-
-    await cluster.until(lambda: len(two.owned()) + len(three.owned()) == SHARD_COUNT)
+    load = partial(Code, [], AppConfig())
+    simulate_cluster(load, scenario, consistent=SHORT_LOG, data_dir=data_dir)
 
 
-@on_cluster(raft_bytes_max=3_000_000)
-async def test_a_full_group_refuses_new_work_and_finishes_the_old(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    one, *_others = await cluster.start_all()
-    runs = await asyncio.gather(
-        *(one.run(one.code.hold.submit(bytes(2_000_000))) for _ in range(2))
-    )
-    await wait(1)
+@pytest.mark.parametrize("fault", ["full disk", "lost file"])
+def test_a_voter_whose_database_fails_halts_and_the_work_goes_on(fault, monkeypatch, caplog):
+    async def scenario(cluster):
+        await cluster.start_all()
+        victim = cluster.leader()
+        for _ in range(30):
+            await victim.run(victim.code.counter.add(1))
+        if fault == "full disk":
+            broken, change = victim.node._services.consensus.host.group("main").files, File.change
+
+            def fail(file, index, rows):
+                if file is broken.get("app"):
+                    raise apsw.FullError("database or disk is full")
+                change(file, index, rows)
+
+            monkeypatch.setattr(File, "change", fail)
+        else:
+            victim.kill()
+            kept = cluster.world.disk(victim.process.host, "/data").kept
+            del kept[next(name for name in kept if name.startswith("jobs/"))]
+            victim = (await cluster.start_all())[-1]
+
+        assert [31, 32] == [await victim.run(victim.code.counter.add(1)) for _ in range(2)]
+
+    simulate_cluster(partial(Code, [], AppConfig()), scenario, consistent=SHORT_LOG)
+    assert 1 == sum("raft.halted" in line for line in caplog.messages)
+    assert ("make room" if fault == "full disk" else "missing or outdated") in caplog.text
+
+
+@on_cluster(AppConfig(raft_bytes_max=3_000_000))
+async def test_a_full_group_refuses_new_work_and_finishes_the_old(cluster, events):
+    one, *_ = await cluster.start_all()
+    runs = [await one.run(one.code.hold.submit(bytes(2_000_000))) for _ in range(2)]
 
     with pytest.raises(OverloadedError, match="over raft_bytes_max=3,000,000; let runs end"):
         await one.run(one.code.flow.submit(0))
-    with pytest.raises(OverloadedError):
-        await one.run(one.code.counter.add(1))
 
     for run in runs:
         await one.run(run.send("go"))
@@ -378,94 +287,78 @@ async def test_a_full_group_refuses_new_work_and_finishes_the_old(
     assert 1 == await one.run(one.code.counter.add(1))
 
 
-@on_cluster(raft_bytes_max=100_000)
-async def test_the_steps_of_stored_runs_may_fill_twice_the_limit(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    one, *_others = await cluster.start_all()
-    fits = await one.run(one.code.delegate.submit(bytes(110_000)))
-    await wait(1)
-    await one.run(fits.send("go"))
-    assert 110_000 == await one.run(asyncio.wait_for(fits.result(), 5))
-
-    await wait(1)
-    too_large = await one.run(one.code.delegate.submit(bytes(210_000)))
-    await wait(1)
-    await one.run(too_large.send("go"))
-    await wait(1)
-
-    assert {"delegate": {"done": 1, "running": 1}, "hold": {"done": 1}} == (
-        await one.run(one.code.app.report())
-    ).counts()
-
-
-@on_cluster(raft_bytes_max=100_000)
-async def test_a_full_group_remembers_no_further_keys(
-    cluster: Cluster[Code], events: Events
-) -> None:
-    one, *_others = await cluster.start_all()
-    old, new = (one.code.counters.options(key=key)["a"] for key in ("old", "new"))
-    await one.run(old.add(1))
-    await one.run(one.code.hold.submit(bytes(110_000)))
-    await wait(1)
-
-    with pytest.raises(OverloadedError):
-        await one.run(new.add(1))
-
-    assert 1 == await one.run(old.add(1))
-    assert 1 == await one.run(one.code.counter.add(0))
-
-
-@on_cluster()
-async def test_a_write_without_a_quorum_is_not_acknowledged(
-    cluster: Cluster[Code], events: Events
-) -> None:
+@on_cluster(limits=LimitsConfig(value_bytes_max=MIB, frame_bytes_max=2 * MIB))
+async def test_a_payload_may_be_larger_than_a_frame(cluster, events):
     await cluster.start_all()
-    owner = cluster.owner(shard_of("Counter/a"))
+    caller = cluster.other_than(cluster.leader())
 
-    cluster.isolate(owner)
+    held = await caller.run(caller.code.hold.submit(bytes(15 * MIB)))
+    await caller.run(held.send("go"))
+    filled = await caller.run(caller.code.fill.submit(await caller.run(held.result())))
 
-    with pytest.raises(IndeterminateError):
-        await owner.run(owner.code.counter.add(1))
-
-
-def test_waiting_for_results_does_not_crowd_out_the_signal_that_ends_the_wait() -> None:
-    async def scenario(cluster: Cluster[Code]) -> list[int]:
-        workers = await cluster.start_all()
-        caller = next(one for one in workers if shard_of("k") not in one.owned())
-
-        async def wait_and_send() -> list[int]:
-            run = await caller.code.hold.options(key="k").submit(b"abc")
-            results = asyncio.gather(*(run.result() for _ in range(100)))
-            await wait(1)
-            await run.send("go")
-            return await results
-
-        return await caller.run(wait_and_send())
-
-    load = partial(Code, [], AppConfig())
-    assert [3] * 100 == simulate_cluster(load, scenario, limits=LimitsConfig(in_flight_max=64))
-
-
-@pytest.mark.parametrize("seed", range(2))
-def test_the_ledger_is_clean_after_random_faults(seed: int) -> None:
-    run_seed(seed, on_cluster=True)
+    assert 15 * MIB == len(await caller.run(filled.result()))
 
 
 @on_cluster()
-async def test_a_burst_of_large_results_on_narrow_links_interrupts_no_work(
-    cluster: Cluster[Code], events: Events
-) -> None:
+async def test_a_burst_of_large_results_on_narrow_links_interrupts_no_work(cluster, events):
     """A mebibyte takes longer on these links than the election timeout."""
-    one, *_others = await cluster.start_all()
+    one, *_ = await cluster.start_all()
     for source, target in itertools.permutations(cluster.hosts, 2):
         cluster.world.network.set_link(source, target, bandwidth=3e6)
-    await wait(1)
+    await executor(cluster, events, "up")
     events.clear()
 
     runs = [await one.run(one.code.fill.submit(500_000)) for _ in range(24)]
-    await wait(10)
 
+    assert [500_000] * 24 == [len(await one.run(run.result())) for run in runs]
     assert [] == events
-    for run in runs:
-        assert "done" == (await one.run(run.status())).state
+
+
+@on_cluster()
+async def test_a_write_without_a_quorum_is_not_acknowledged(cluster, events):
+    await cluster.start_all()
+    leader = cluster.leader()
+    await leader.run(leader.code.hold.options(key="k").submit(b""))
+    database = await leader.database()
+
+    await leader.run(database.apply([Cancel("other")], 5))
+    cluster.isolate(leader)
+
+    with pytest.raises(IndeterminateError):
+        await leader.run(database.apply([Cancel("k")], 5))
+
+
+@on_cluster()
+async def test_a_delayed_batch_takes_no_effect_after_a_later_one(cluster, events):
+    one, *_ = await cluster.start_all()
+    run = await one.run(one.code.hold.options(key="k").submit(b""))
+    database = await one.database()
+    await one.run(database.apply([Cancel("other")], 5))
+    piece = messages.Upload(1, 0, messages.encode_batch([Cancel("k")]))
+    delayed = messages.encode(messages.Apply(piece, database.seed, database._ticket, None))
+
+    await one.run(database.apply([Cancel("other")], 5))
+    await one.run(database._call(delayed, 5))
+
+    await one.run(run.send("go"))
+    assert 0 == await one.run(run.result())
+
+
+@on_cluster()
+async def test_malformed_requests_are_refused(cluster, events):
+    one, *_ = await cluster.start_all()
+    database = await one.database()
+    batches = [b"\xc1", messages.encode([("Nothing", [])]), messages.encode([("Cancel", [1])])]
+    requests = [messages.Apply(messages.Upload(1, 0, one), 1, None, None) for one in batches]
+
+    for data in (b"", *map(messages.encode, requests)):
+        with pytest.raises(RemoteProtocolError):
+            await one.run(database._call(data, 5))
+
+    assert 1 == await one.run(one.code.counter.add(1))
+
+
+def test_every_operation_and_its_result_can_be_decoded():
+    for name, kind in messages.operation_types().items():
+        assert messages._operation_decoder(name)
+        assert messages._result_decoder(kind)

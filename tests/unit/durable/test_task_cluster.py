@@ -20,9 +20,8 @@ from cache.durable import (
     TaskFailedError,
     Workers,
 )
-from cache.durable.store import shard_of
 from cache.testing.running import default_seed
-from tests.unit.durable.worlds import Cluster, Worker, simulate_cluster, wait
+from tests.unit.durable.clusters import Cluster, Worker, simulate_cluster
 
 pytestmark = pytest.mark.slow
 
@@ -32,13 +31,13 @@ class Code:
 
     def __init__(self, log: list[str], numbers: itertools.count[int]) -> None:
         name = self.name = f"w{next(numbers)}"
-        app = self.app = App("local://", AppConfig(worker_name=name, session_ttl=2))
+        app = self.app = App("local://", AppConfig(worker_name=name))
 
         @app.task(on=Workers(), retries=0, timeout=60)
         async def work(seconds: float) -> str:
             log.append(f"{name} starts")
             try:
-                await wait(seconds)
+                await asyncio.sleep(seconds)
             except asyncio.CancelledError:
                 log.append(f"{name} stops")
                 raise
@@ -59,8 +58,7 @@ class Code:
         self.recorder: asyncio.Task[None] | None = None
 
 
-Site = Cluster[Code]
-Scenario = Callable[[Site, list[str]], Coroutine[Any, Any, None]]
+Scenario = Callable[[Cluster, list[str]], Coroutine[Any, Any, None]]
 
 
 def scenario(**settings: Any) -> Callable[[Scenario], Callable[[], None]]:
@@ -70,7 +68,7 @@ def scenario(**settings: Any) -> Callable[[Scenario], Callable[[], None]]:
         def test() -> None:
             log: list[str] = []
 
-            async def start_and_play(site: Site) -> None:
+            async def start_and_play(site: Cluster) -> None:
                 await site.start_all()
                 site.hosts.append("127.9.0.4")
                 await play(site, log)
@@ -83,50 +81,39 @@ def scenario(**settings: Any) -> Callable[[Scenario], Callable[[], None]]:
     return decorate
 
 
-def node(worker: Worker[Code]) -> Node:
+def node(worker: Worker) -> Node:
     assert worker.node is not None
     return worker.node
 
 
-def group(worker: Worker[Code]) -> GroupInfo:
+def group(worker: Worker) -> GroupInfo:
     return node(worker).consistent.info()["main"]
 
 
-def reign(site: Site) -> set[tuple[str | None, int]]:
+def reign(site: Cluster) -> set[tuple[str | None, int]]:
     """Return the leaders and terms that the running workers know."""
     return {(group(one).leader, group(one).term) for one in site.running}
 
 
-def leader(site: Site) -> Worker[Code]:
-    (found,) = [one for one in site.running if group(one).role == "leader"]
-    return found
-
-
-def members(worker: Worker[Code]) -> set[str]:
+def members(worker: Worker) -> set[str]:
     return {one.id for one in node(worker).members()}
 
 
-def ids(site: Site) -> set[str]:
+def ids(site: Cluster) -> set[str]:
     return {node(one).id for one in site.running}
 
 
-def key_of(worker: Worker[Code]) -> str:
-    """Return a key whose run the worker owns."""
-    owned = worker.owned()
-    return next(key for key in map(str, itertools.count()) if shard_of(key) in owned)
-
-
-async def record_events(site: Site) -> list[list[tuple[str, str]]]:
+async def record_events(site: Cluster) -> list[list[tuple[str, str]]]:
     """Return, for each running worker, a list that receives its joins and leaves from now on."""
 
-    async def record(worker: Worker[Code], seen: list[tuple[str, str]]) -> None:
+    async def record(worker: Worker, seen: list[tuple[str, str]]) -> None:
         async with node(worker).events() as events:
             async for event in events:
                 if not isinstance(event, MemberJoined | MemberLeft):
                     continue
                 seen.append((type(event).__name__, event.member.id))
 
-    async def begin(worker: Worker[Code], seen: list[tuple[str, str]]) -> None:
+    async def begin(worker: Worker, seen: list[tuple[str, str]]) -> None:
         worker.code.recorder = asyncio.create_task(record(worker, seen))
 
     lists: list[list[tuple[str, str]]] = [[] for _ in site.running]
@@ -135,16 +122,16 @@ async def record_events(site: Site) -> list[list[tuple[str, str]]]:
     return lists
 
 
-async def ask_to_join(site: Site) -> tuple[Worker[Code], asyncio.Future[None]]:
+async def ask_to_join(site: Cluster) -> tuple[Worker, asyncio.Future[None]]:
     """Start a worker on the free host, and return it when its request is pending."""
     stranger = site.create()
     starting = asyncio.ensure_future(stranger.start())
-    await wait(3)
+    await asyncio.sleep(3)
     assert [[node(stranger).name]] * 3 == [await pending(one) for one in site.running[:3]]
     return stranger, starting
 
 
-async def pending(worker: Worker[Code]) -> list[str]:
+async def pending(worker: Worker) -> list[str]:
     return [one.name for one in await worker.run(node(worker).pending())]
 
 
@@ -152,14 +139,14 @@ async def pending(worker: Worker[Code]) -> list[str]:
 
 
 @scenario()
-async def test_three_members_elect_one_leader(site: Site, log: list[str]) -> None:
-    info = group(leader(site))
+async def test_three_members_elect_one_leader(site: Cluster, log: list[str]) -> None:
+    info = group(site.leader())
 
     assert {(info.replica, info.term)} == reign(site)
 
 
 @scenario()
-async def test_a_later_member_follows_the_present_leader(site: Site, log: list[str]) -> None:
+async def test_a_later_member_follows_the_present_leader(site: Cluster, log: list[str]) -> None:
     before = reign(site)
 
     await site.start_all()
@@ -168,7 +155,9 @@ async def test_a_later_member_follows_the_present_leader(site: Site, log: list[s
 
 
 @scenario(admit="ask")
-async def test_a_stranger_becomes_a_member_when_it_is_approved(site: Site, log: list[str]) -> None:
+async def test_a_stranger_becomes_a_member_when_it_is_approved(
+    site: Cluster, log: list[str]
+) -> None:
     founders, before = site.running, ids(site)
     stranger, starting = await ask_to_join(site)
     assert [before] * 3 == [members(one) for one in founders]
@@ -176,12 +165,12 @@ async def test_a_stranger_becomes_a_member_when_it_is_approved(site: Site, log: 
     assert await founders[1].run(node(founders[1]).approve(node(stranger).name))
 
     await starting
-    await site.until(site.is_settled)
+    await site.settle()
     assert [ids(site)] * 4 == [members(one) for one in site.running]
 
 
 @scenario()
-async def test_every_member_lists_a_new_one(site: Site, log: list[str]) -> None:
+async def test_every_member_lists_a_new_one(site: Cluster, log: list[str]) -> None:
     await site.start_all()
 
     assert [ids(site)] * 4 == [members(one) for one in site.running]
@@ -191,24 +180,24 @@ async def test_every_member_lists_a_new_one(site: Site, log: list[str]) -> None:
 
 
 @scenario()
-async def test_a_task_is_tracked_to_its_result(site: Site, log: list[str]) -> None:
+async def test_a_task_is_tracked_to_its_result(site: Cluster, log: list[str]) -> None:
     first, _, last = site.running
     run = await first.run(first.code.work.options(on=Workers(names=["w2"]), delay=5).submit(10))
     states = []
     for _ in range(3):
         states.append((status := await first.run(run.status())).state)
-        await wait(8)
+        await asyncio.sleep(8)
 
     assert [RunState.WAITING, RunState.RUNNING, RunState.DONE] == states
-    assert (f"{node(last).id}/1", 15) == (
-        status.member,
+    assert (node(last).address, 15) == (
+        status.member.partition("/")[0],
         int((status.ended or 0) - status.submitted),
     )
     assert "w2" == await first.run(run.result())
 
 
 @scenario()
-async def test_a_task_with_targets_runs_on_exactly_those(site: Site, log: list[str]) -> None:
+async def test_a_task_with_targets_runs_on_exactly_those(site: Cluster, log: list[str]) -> None:
     first = site.running[0]
 
     for name in ("w2", "w1", "w2", "w0"):
@@ -219,7 +208,9 @@ async def test_a_task_with_targets_runs_on_exactly_those(site: Site, log: list[s
 
 
 @scenario()
-async def test_a_second_attempt_succeeds_and_both_are_recorded(site: Site, log: list[str]) -> None:
+async def test_a_second_attempt_succeeds_and_both_are_recorded(
+    site: Cluster, log: list[str]
+) -> None:
     first = site.running[0]
     run = await first.run(first.code.flow.submit())
 
@@ -229,14 +220,14 @@ async def test_a_second_attempt_succeeds_and_both_are_recorded(site: Site, log: 
 
 
 @scenario()
-async def test_a_running_task_is_cancelled_in_its_worker(site: Site, log: list[str]) -> None:
+async def test_a_running_task_is_cancelled_in_its_worker(site: Cluster, log: list[str]) -> None:
     first = site.running[0]
-    task = first.code.work.options(key=key_of(first), on=Workers(names=["w1"]))
+    task = first.code.work.options(on=Workers(names=["w1"]))
     run = await first.run(task.submit(50))
-    await wait(1)
+    await asyncio.sleep(1)
 
     assert await first.run(run.cancel())
-    await wait(1)
+    await asyncio.sleep(1)
 
     assert ["w1 starts", "w1 stops"] == log
     with pytest.raises(RunCancelledError):
@@ -244,7 +235,7 @@ async def test_a_running_task_is_cancelled_in_its_worker(site: Site, log: list[s
 
 
 @scenario()
-async def test_a_hanging_task_times_out_within_a_second(site: Site, log: list[str]) -> None:
+async def test_a_hanging_task_times_out_within_a_second(site: Cluster, log: list[str]) -> None:
     first, began_at = site.running[0], site.world.now
     run = await first.run(first.code.work.options(on=Workers(names=["w1"])).submit(1000))
 
@@ -258,9 +249,11 @@ async def test_a_hanging_task_times_out_within_a_second(site: Site, log: list[st
 
 
 @scenario()
-async def test_a_submitted_task_is_on_the_disks_of_a_majority(site: Site, log: list[str]) -> None:
-    first = leader(site)
-    run = await first.run(first.code.work.options(key=key_of(first), delay=30).submit(0))
+async def test_a_submitted_task_is_on_the_disks_of_a_majority(
+    site: Cluster, log: list[str]
+) -> None:
+    first = site.leader()
+    run = await first.run(first.code.work.options(delay=30).submit(0))
     for one in site.running:
         one.kill()
 
@@ -271,7 +264,9 @@ async def test_a_submitted_task_is_on_the_disks_of_a_majority(site: Site, log: l
 
 
 @scenario(admit="ask")
-async def test_an_approved_member_is_known_to_all_and_gets_work(site: Site, log: list[str]) -> None:
+async def test_an_approved_member_is_known_to_all_and_gets_work(
+    site: Cluster, log: list[str]
+) -> None:
     founders = site.running
     stranger, starting = await ask_to_join(site)
 
@@ -285,7 +280,7 @@ async def test_an_approved_member_is_known_to_all_and_gets_work(site: Site, log:
 
 
 @scenario()
-async def test_all_members_report_one_status_at_one_index(site: Site, log: list[str]) -> None:
+async def test_all_members_report_one_status_at_one_index(site: Cluster, log: list[str]) -> None:
     first = site.running[0]
     run = await first.run(first.code.work.submit(0))
     await first.run(run.result())
@@ -297,9 +292,9 @@ async def test_all_members_report_one_status_at_one_index(site: Site, log: list[
 
 
 @scenario()
-async def test_the_task_of_a_dead_leader_is_finished(site: Site, log: list[str]) -> None:
-    first = leader(site)
-    run = await first.run(first.code.work.options(key=key_of(first), delay=1).submit(0))
+async def test_the_task_of_a_dead_leader_is_finished(site: Cluster, log: list[str]) -> None:
+    first = site.leader()
+    run = await first.run(first.code.work.options(delay=1).submit(0))
 
     first.kill()
 
@@ -311,22 +306,24 @@ async def test_the_task_of_a_dead_leader_is_finished(site: Site, log: list[str])
 
 
 @scenario()
-async def test_only_a_silent_member_is_reported_and_only_once(site: Site, log: list[str]) -> None:
+async def test_only_a_silent_member_is_reported_and_only_once(
+    site: Cluster, log: list[str]
+) -> None:
     *others, silent = site.running
     events = await record_events(site)
 
     silent.process.pause()
-    await wait(30)
+    await asyncio.sleep(30)
 
     assert [[("MemberLeft", node(silent).id)]] * len(others) == events[:2]
 
 
 @scenario()
-async def test_the_task_of_a_dead_member_runs_elsewhere(site: Site, log: list[str]) -> None:
+async def test_the_task_of_a_dead_member_runs_elsewhere(site: Cluster, log: list[str]) -> None:
     first = site.running[0]
-    task = first.code.work.options(key=key_of(first), on=Workers(excluded=["w0"]))
+    task = first.code.work.options(on=Workers(excluded=["w0"]))
     run = await first.run(task.submit(10))
-    await wait(1)
+    await asyncio.sleep(1)
     (victim,) = [one for one in site.running if log == [f"{one.code.name} starts"]]
 
     victim.kill()
@@ -336,18 +333,20 @@ async def test_the_task_of_a_dead_member_runs_elsewhere(site: Site, log: list[st
 
 
 @scenario()
-async def test_a_dead_leader_has_a_successor_in_a_higher_term(site: Site, log: list[str]) -> None:
-    before = group(leader(site))
+async def test_a_dead_leader_has_a_successor_in_a_higher_term(
+    site: Cluster, log: list[str]
+) -> None:
+    before = group(site.leader())
 
-    leader(site).kill()
-    await wait(5)
+    site.leader().kill()
+    await asyncio.sleep(5)
 
-    after = group(leader(site))
+    after = group(site.leader())
     assert ({(after.replica, after.term)}, True) == (reign(site), after.term > before.term)
 
 
 @scenario(admit="ask")
-async def test_a_request_to_join_outlives_a_restart_of_all(site: Site, log: list[str]) -> None:
+async def test_a_request_to_join_outlives_a_restart_of_all(site: Cluster, log: list[str]) -> None:
     stranger, starting = await ask_to_join(site)
     starting.cancel()
     for one in site.running:  # The stranger too, so that it cannot ask again.
@@ -364,28 +363,28 @@ async def test_a_request_to_join_outlives_a_restart_of_all(site: Site, log: list
 
 @scenario()
 async def test_every_member_sees_an_election_and_a_change_of_state(
-    site: Site, log: list[str]
+    site: Cluster, log: list[str]
 ) -> None:
     """Raft has no events, so each member is asked."""
     first = site.running[0]
     run = await first.run(first.code.work.options(delay=20).submit(0))
-    leader(site).kill()
+    site.leader().kill()
 
     seen = []
     for _ in range(2):
-        await wait(12)
+        await asyncio.sleep(12)
         seen.append(
             {(await one.run(one.code.app.run(run.id).status())).state for one in site.running}
         )
 
     assert [{RunState.WAITING}, {RunState.DONE}] == seen
-    assert {group(leader(site)).replica} == {name for name, _ in reign(site)}
+    assert {group(site.leader()).replica} == {name for name, _ in reign(site)}
 
 
 @scenario()
-async def test_the_submitter_gets_the_result_from_elsewhere(site: Site, log: list[str]) -> None:
-    first, owner, _ = site.running
-    task = first.code.work.options(key=key_of(owner), on=Workers(names=["w2"]))
+async def test_the_submitter_gets_the_result_from_elsewhere(site: Cluster, log: list[str]) -> None:
+    first = site.running[0]
+    task = first.code.work.options(on=Workers(names=["w2"]))
 
     run = await first.run(task.submit(1))
 
@@ -393,12 +392,12 @@ async def test_the_submitter_gets_the_result_from_elsewhere(site: Site, log: lis
 
 
 @scenario()
-async def test_every_member_reports_a_join_and_a_leave_once(site: Site, log: list[str]) -> None:
+async def test_every_member_reports_a_join_and_a_leave_once(site: Cluster, log: list[str]) -> None:
     events = await record_events(site)
 
     last = (await site.start_all())[-1]
     name = node(last).id
     await last.close()
-    await wait(30)
+    await asyncio.sleep(30)
 
     assert [[("MemberJoined", name), ("MemberLeft", name)]] * 3 == events

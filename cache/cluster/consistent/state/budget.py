@@ -29,22 +29,12 @@ def encode_array(items: Iterable[object], count: int) -> msgspec.Raw:
 
 
 def _array_head(count: int) -> bytes:
-    """Return the MessagePack header of a list of `count` items."""
-    return _head(count, fixed=0x90, short=b"\xdc", long=b"\xdd")
-
-
-def map_head(count: int) -> bytes:
-    """Return the MessagePack header of a dict of `count` items."""
-    return _head(count, fixed=0x80, short=b"\xde", long=b"\xdf")
-
-
-def _head(count: int, *, fixed: int, short: bytes, long: bytes) -> bytes:
-    """Write a header without a `msgpack.Packer`, which allocates 256 KiB and is not safe to share."""
+    """Return the MessagePack header of a list. A `msgpack.Packer` allocates 256 KiB, and cannot be shared."""
     if count < 1 << 4:
-        return bytes((fixed | count,))
+        return bytes((0x90 | count,))
     if count < 1 << 16:
-        return short + count.to_bytes(2, "big")
-    return long + count.to_bytes(4, "big")
+        return b"\xdc" + count.to_bytes(2, "big")
+    return b"\xdd" + count.to_bytes(4, "big")
 
 
 def topic_of(kind: StructureKind, name: bytes, key: bytes = b"") -> bytes:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 
@@ -72,6 +72,7 @@ class StructureKind(IntEnum):
     IDS = 7
     LOG = 8
     SHARDS = 9
+    """The jobs of an older release. They can only be destroyed."""
 
 
 GRANTED: Final = (StructureKind.LOCK, StructureKind.SEMAPHORE, StructureKind.ELECTION)
@@ -227,42 +228,6 @@ class Destroy(Command, frozen=True, tag=16):
     kind: StructureKind
 
 
-class JoinOwners(Command, frozen=True, tag=17):
-    """Add a member of an application to this session, or update it. Response: `CommandResult(True)`."""
-
-    member: str
-    offer: bytes
-    """The member's description, which only the other members read."""
-
-
-class EvictOwner(Command, frozen=True, tag=18):
-    """Remove a member of an application, and void its tokens. Response: `CommandResult(found)`."""
-
-    member: str
-
-
-class ClaimShards(Command, frozen=True, tag=19):
-    """Grant shards to members of an application. Response: `CommandResult(any was granted)`."""
-
-    claims: list[tuple[int, int, int, str]]
-    """Shards, each with the token that it must still have, its next token and its next owner."""
-
-
-class WriteShards(Command, frozen=True, tag=20):
-    """Add a part to a member's write, and apply the write with its last part.
-
-    Response: `FencedShards`, or `CommandResult(the member exists)`.
-    """
-
-    member: str
-    number: int
-    """Rises with each write of the member. A write that arrives after a later one is rejected."""
-    part: int
-    data: bytes
-    """A piece of the encoded `shards.Writes`."""
-    is_last: bool
-
-
 AnyCommand = (
     MapSet
     | MapDelete
@@ -279,10 +244,6 @@ AnyCommand = (
     | TakeIds
     | AppendRecords
     | Destroy
-    | JoinOwners
-    | EvictOwner
-    | ClaimShards
-    | WriteShards
 )
 
 
@@ -341,26 +302,7 @@ class LogRead(Query, frozen=True, tag=7):
     """The query waits only while the log has this generation."""
 
 
-class ReadOwners(Query, frozen=True, tag=8):
-    """Read an application's members and grants; wait while their version equals `unless`.
-
-    Response: `ShardOwners`.
-    """
-
-    unless: int = -1
-
-
-class ReadShards(Query, frozen=True, tag=9):
-    """Read the records of an application's shards. Response: `ShardPage`."""
-
-    shards: list[int]
-    before: Annotated[int, msgspec.Meta(ge=0)] = 0
-    """`ShardPage.left` of the previous page, to continue in the first shard; 0 begins it."""
-
-
-AnyQuery = (
-    MapGet | MapPage | CounterGet | AwaitGrant | Look | LatchGet | LogRead | ReadOwners | ReadShards
-)
+AnyQuery = MapGet | MapPage | CounterGet | AwaitGrant | Look | LatchGet | LogRead
 
 
 class CommandResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -442,45 +384,8 @@ class Records(CommandResponse, frozen=True, tag=9):
     """Index of the entry that created the log; 0 if there is no log."""
 
 
-class FencedShards(CommandResponse, frozen=True, tag=10):
-    """These shards have other tokens, so nothing was written."""
-
-    shards: list[int]
-
-
-class ShardOwners(CommandResponse, frozen=True, tag=11):
-    """The members of an application, and the owners of its shards."""
-
-    version: int
-    members: dict[str, tuple[int, bytes]]
-    """The session and the offer of each member."""
-    grants: dict[int, tuple[int, str]]
-    """The token and the owner of each shard."""
-    size_bytes: int
-    """The size of all records."""
-
-
-class ShardPage(CommandResponse, frozen=True, tag=12):
-    """The first of the requested shards, each with its token and its records."""
-
-    shards: list[tuple[int, int, dict[bytes, bytes]]]
-    left: int
-    """Number of records that the last of them has beyond this page."""
-
-
 AnyResponse = (
-    CommandFailure
-    | CommandResult
-    | MapEntry
-    | Page
-    | Granted
-    | Queued
-    | Ended
-    | Seats
-    | Records
-    | FencedShards
-    | ShardOwners
-    | ShardPage
+    CommandFailure | CommandResult | MapEntry | Page | Granted | Queued | Ended | Seats | Records
 )
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.consistent.state.budget import encode_array, map_head
+from cache.cluster.consistent.state.budget import encode_array
 from cache.cluster.consistent.state.commands import (
     COST,
     NAME_BYTES_MAX,
@@ -288,12 +288,6 @@ def test_pages_are_whole_and_in_order() -> None:
 def test_a_list_is_encoded_piece_by_piece_as_it_is_at_once(count: int) -> None:
     items = [(number, b"x") for number in range(count)]
     assert encode_array(iter(items), count) == msgspec.Raw(msgspec.msgpack.encode(items))
-
-
-@pytest.mark.parametrize("count", [0, 15, 16, 65_535, 65_536])
-def test_the_header_of_a_dict_is_that_of_messagepack(count: int) -> None:
-    head = map_head(count)
-    assert head == msgspec.msgpack.encode(dict.fromkeys(range(count)))[: len(head)]
 
 
 @pytest.mark.parametrize("more", [[], ["a new part"]])

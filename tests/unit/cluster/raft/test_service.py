@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from random import Random
 from unittest.mock import patch
 
@@ -13,13 +13,8 @@ from cache.clock import Clock
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.messages import (
     AnyMessage,
-    Append,
-    Chunk,
     GroupId,
-    Kind,
-    LogEntry,
     ReplicaId,
-    Snapshot,
 )
 from cache.cluster.raft.outputs import Persist, Persisted, Role, RoleChanged
 from cache.cluster.raft.service import ReplicaRunner
@@ -279,68 +274,9 @@ def test_all_replicas_restart_with_what_they_had() -> None:
     play(scene)
 
 
-class Endless:
-    """Replaces the `freeze` of a replica's machine. Its snapshots gain empty pieces while `holds` is true."""
-
-    def __init__(self, registers: Registers, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.holds = True
-        self.begun = self.pieces = 0
-        self._freeze = registers.freeze
-        monkeypatch.setattr(registers, "freeze", self.freeze)
-
-    def freeze(self, piece_bytes: int) -> tuple[int, Iterator[bytes]]:
-        self.begun += 1
-        size_bytes, pieces = self._freeze(piece_bytes)
-        return size_bytes, self._pad(pieces)
-
-    def _pad(self, pieces: Iterator[bytes]) -> Iterator[bytes]:
-        while self.holds:
-            self.pieces += 1
-            yield b""
-        yield from pieces
-
-
 async def turns(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
-
-
-def entries(first: int, last: int) -> Append:
-    """Return committed entries of the leader "b", which set `x` to their index."""
-    made = (LogEntry(n, 9, 0.0, Kind.COMMAND, b"x=%d" % n) for n in range(first, last + 1))
-    return Append(GROUP, ReplicaId("b"), 9, first - 1, 9 if first > 2 else 1, last, tuple(made))
-
-
-@pytest.mark.parametrize("then", ["finish", "install", "close"])
-def test_a_snapshot_takes_one_piece_in_each_turn_of_the_loop(
-    then: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Entries are applied meanwhile. A leader's snapshot or a shutdown abandons it."""
-
-    async def scene(trio: Trio) -> None:
-        trio.cut = set(NAMES)
-        trio.start("a", in_memory=True)
-        replica, endless = trio.groups["a"], Endless(trio.registers["a"], monkeypatch)
-        for message in entries(2, 6), entries(7, 20):
-            replica.receive(message)
-            await turns(5)
-        before = endless.pieces
-        await turns(10)
-        assert (1, before + 10) == (endless.begun, endless.pieces)
-        assert ("20", 0) == (trio.registers["a"].values["x"], replica.status().snapshot_index)
-
-        if then == "install":
-            data = AppliedState(Registers()).snapshot()
-            replica.receive(Chunk(GROUP, ReplicaId("b"), 9, Snapshot(30, 9), len(data), 0, data))
-        elif then == "close":
-            replica.close()
-        endless.holds = then != "finish"
-        await turns(10)
-
-        assert 0 == trio.scope.task_count
-        assert {"finish": 6, "install": 30, "close": 0}[then] == replica.status().snapshot_index
-
-    play(scene)
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -163,7 +163,7 @@ def test_however_far_a_client_is_its_answers_are_forgotten_at_once() -> None:
         scene.command(session, sequence, sequence)
     scene.command(session, 1 << 61, 4, finished_through=1 << 60)
 
-    _, kept, _ = msgspec.msgpack.decode(scene.state.snapshot())
+    _, kept, *_ = msgspec.msgpack.decode(scene.state.snapshot())
     assert [1 << 61] == [sequence for sequence, _ in kept[0][4]]
     assert Effect.DISCARDED is scene.command(session, 1 << 60, 5)
 

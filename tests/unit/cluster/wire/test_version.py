@@ -13,6 +13,7 @@ from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
     5: "49d84c8d0c6ac91e",
+    6: "9dbb9cd80587e006",
 }
 """The schema of each version. The entry of a released version never changes."""
 

@@ -1,0 +1,1 @@
+"""The database on Raft. The leader applies operations, and the voters keep the changed rows in SQLite."""
