@@ -1,277 +1,280 @@
-"""A new owner continues from the records of a shard, over several turns of the event loop."""
-
-from __future__ import annotations
+"""The runs of a worker that dies, falls silent or leaves."""
 
 import asyncio
-import gc
-import weakref
-from collections import Counter
-from collections.abc import Callable, Iterator
-from typing import Any
-from unittest import mock
+from functools import partial
 
 import pytest
 
-from cache.durable import App, Entity, KeyConflictError, Workers, signal
-from cache.durable.locations import InMemory
-from cache.durable.member import Member
-from cache.durable.owner.shard import Shard
-from cache.durable.owner.stored_run import StoredRun
-from cache.durable.pacing import REPLAYED_STEPS_PER_TURN
-from cache.durable.records import ShardRecords, runs_first
-from cache.durable.store import SHARD_COUNT, MemoryStore, shard_of
-from cache.errors import IndeterminateError
-from tests.unit.durable.worlds import crash, simulate, wait
-
-PER_TURN = 4
-COUNT = 10 * PER_TURN
+from cache.durable import App, AppConfig, Entity, TaskFailedError, signal, token
+from tests.unit.durable.hosts import simulate_host
+from tests.unit.durable.test_host import on_host, results, start, submit
+from tests.unit.durable.worlds import wait
 
 
-@pytest.fixture(autouse=True)
-def _short_turns() -> Iterator[None]:
-    with (
-        mock.patch("cache.durable.pacing.ITEMS_PER_TURN", PER_TURN),
-        mock.patch("cache.durable.member.ITEMS_PER_TURN", PER_TURN),
-    ):
-        yield
+async def begin_flow(host, caller, seconds):
+    """Return the run "k" in its second step, and the one of two workers that has it."""
+    await start(host, 2)
+    run = await caller.run(caller.code.flow.options(key="k").submit(seconds))
+    await wait(1)
+    return run, host.holder("k")
 
 
-class Tally(Entity):
-    value: int = 0
+@on_host()
+async def test_the_run_of_a_killed_worker_continues_within_half_a_second(host, caller, calls):
+    run, holder = await begin_flow(host, caller, 2)
 
-    async def add(self) -> int:
-        self.value += 1
-        return self.value
+    holder.kill()
 
-
-class Code:
-    """A queue whose runs wait for a worker that does not exist, and one entity."""
-
-    def __init__(self) -> None:
-        app = self.app = App("local://")
-
-        @app.task(queue="q", on=Workers(tags=["gpu"]))
-        async def render(number: int) -> None: ...
-
-        self.render, self.tallies = render, app.entity(Tally)
-
-    @property
-    def member(self) -> Member:
-        return self.app._caller.running()
-
-    @property
-    def store(self) -> MemoryStore:
-        assert isinstance(self.app._location, InMemory)
-        return self.app._location.store
-
-    async def fill(self) -> None:
-        for number in range(COUNT):
-            await self.render.options(key=str(number)).submit(number)
-
-    async def begin_takeover(self) -> None:
-        """Return when some of the runs are restored."""
-        self.store.renew()
-        await turns_until(lambda: 0 < self.member._workplace.unfinished["q"] < COUNT)
+    assert await host.until(lambda: len(calls) == 3) < 0.5
+    await caller.run(run.result())
+    assert ["k/1", "k/2", "k/2", "k/3"] == [one.id for one in calls]
+    assert calls[0].token == calls[1].token < calls[2].token == calls[3].token
 
 
-async def turns_until(condition: Callable[[], bool]) -> None:
-    for _ in range(1000):
-        if condition():
-            return
-        await next_turn()
-    raise AssertionError("the condition did not come true")
+@on_host(session_ttl=60)
+async def test_a_silent_worker_keeps_its_claims_for_session_ttl(host, caller, calls):
+    run, holder = await begin_flow(host, caller, 2)
+
+    holder.process.pause()
+    await wait(59)
+    holder.process.resume()
+
+    await caller.run(run.result())
+    assert ["k/1", "k/2", "k/3"] == [one.id for one in calls]
 
 
-async def next_turn() -> None:
-    passed = asyncio.Event()
-    asyncio.get_running_loop().call_soon(passed.set)
-    await passed.wait()
+@on_host(session_ttl=60, crashes_max=1)
+async def test_a_longer_silence_is_no_crash_and_its_worker_records_nothing(host, caller, calls):
+    run, holder = await begin_flow(host, caller, 10)
+
+    holder.process.pause()
+    assert 59 < await host.until(lambda: len(calls) == 3, 62)
+    holder.process.resume()  # Its step is over, and its successor's is not.
+
+    await caller.run(run.result())
+    assert ["k/1", "k/2", "k/2", "k/3"] == [one.id for one in calls]
+    assert holder.code is not calls[3].code
+    await results(caller, await submit(caller, caller.code.step, 1, count=2))
+    assert holder.code in (calls[4].code, calls[5].code)
 
 
-def spy(kind: type, method: str) -> Any:
-    return mock.patch.object(kind, method, autospec=True, side_effect=getattr(kind, method))
+@on_host(session_ttl=5, crashes_max=1)
+async def test_a_worker_that_is_cut_off_cancels_its_bodies_and_returns(host, caller, calls):
+    run, holder = await begin_flow(host, caller, 30)
+
+    holder.is_cut = True
+    await wait(6)
+    assert (True, 3) == (calls[1].ended is not None, len(calls))
+    holder.is_cut = False
+
+    await caller.run(run.result())
+    await results(caller, await submit(caller, caller.code.step, 1, count=2))
+    assert holder.code in (calls[4].code, calls[5].code)
 
 
-@pytest.mark.parametrize(
-    ("kind", "method"), [(ShardRecords, "add"), (StoredRun, "__init__"), (Shard, "at")]
-)
-def test_a_takeover_lets_heartbeats_pass_between_its_records_runs_and_replies(
-    kind: type, method: str
-) -> None:
-    """A member that blocked its loop for `session_ttl` would lose the shard, and so would the next one."""
-    code = Code()
+@on_host(session_ttl=5)
+async def test_a_pause_of_the_whole_host_moves_nothing(host, caller, calls):
+    run, _ = await begin_flow(host, caller, 100)
 
-    async def scenario() -> Counter[int]:
-        await code.fill()
-        for number in range(COUNT):
-            await code.tallies.options(key=str(number))["a"].add()
-        loop, per_turn = asyncio.get_running_loop(), Counter[int]()
-        with spy(kind, method) as calls:
+    for one in host.workers:
+        one.process.pause()
+    await wait(60)
+    for one in host.workers:
+        one.process.resume()
+        await wait(0.5)
 
-            def sample(turn: int) -> None:
-                per_turn[turn] = calls.call_count - per_turn.total()
-                if turn < 100:
-                    loop.call_soon(sample, turn + 1)
-
-            sample(0)
-            await crash(code.app)
-        return per_turn
-
-    per_turn = simulate(code.app, scenario)
-
-    assert COUNT <= per_turn.total()
-    assert PER_TURN == max(per_turn.values())
+    await caller.run(run.result())
+    assert 3 == len(calls)
 
 
-def test_a_request_waits_until_the_last_run_is_restored() -> None:
-    code = Code()
+@on_host(crashes_max=1)
+async def test_a_shutdown_is_no_crash_and_lets_a_short_task_end(host, caller, calls):
+    worker = await host.start()
+    long = await caller.run(caller.code.step.options(key="long").submit(100))
+    await caller.run(caller.code.step.options(key="short").submit(10))
+    await wait(1)
 
-    async def scenario() -> None:
-        await code.fill()
-        await code.begin_takeover()
+    for _ in range(3):
+        successor = await host.start()
+        await worker.close()
+        worker = successor
 
-        with pytest.raises(KeyConflictError):
-            await code.render.options(key=str(COUNT - 1)).submit(-1)
-
-    simulate(code.app, scenario)
-
-
-def test_a_shard_that_is_lost_during_its_takeover_leaves_no_run_behind() -> None:
-    code = Code()
-
-    async def scenario() -> int:
-        await code.fill()
-        await code.begin_takeover()
-        await crash(code.app)
-        return code.member._workplace.unfinished["q"]
-
-    assert COUNT == simulate(code.app, scenario)
+    await caller.run(long.result())
+    assert ["long", "short", "long", "long", "long"] == [one.id for one in calls]
 
 
-def test_a_takeover_does_not_write_the_runs_that_wait_for_a_worker_again() -> None:
-    code = Code()
+@on_host()
+async def test_a_leaving_worker_takes_no_run_and_holds_up_none(host, caller, calls):
+    _, holder = await begin_flow(host, caller, 100)
+    leaving = asyncio.create_task(holder.close())
+    await wait(0.1)
 
-    async def scenario() -> int:
-        await code.fill()
-        with spy(StoredRun, "save") as saves:
-            await crash(code.app)
-        return int(saves.call_count)
+    await submit(caller, caller.code.step, 1, count=10)
 
-    assert 0 == simulate(code.app, scenario)
-
-
-def test_the_waiting_runs_of_a_lost_shard_are_freed_without_the_garbage_collector() -> None:
-    """One collection of a whole backlog would block the loop for seconds."""
-    code = Code()
-
-    async def scenario() -> int:
-        await code.fill()
-        runs = code.member._owners[shard_of("q")].runs._runs
-        seats = [weakref.ref(run.seat) for run in runs.values() if run.seat is not None]
-        assert COUNT == len(seats)
-        await crash(code.app)
-        return sum(seat() is not None for seat in seats)
-
-    gc.disable()
-    try:
-        assert 0 == simulate(code.app, scenario)
-    finally:
-        gc.enable()
+    assert await host.until(lambda: len(calls) == 12) < 0.1
+    assert holder.code not in [one.code for one in calls[2:]]
+    await leaving
 
 
-def test_small_shards_do_not_wait_for_a_large_one() -> None:
-    code = Code()
+@on_host()
+async def test_a_run_that_kills_three_workers_fails_alone_and_can_be_retried(host, caller, calls):
+    poison = await caller.run(caller.code.step.options(key="poison").submit(10))
+    others = await submit(caller, caller.code.step, 10, count=3)
 
-    async def scenario() -> int:
-        await code.fill()
-        await code.begin_takeover()
-        return len(code.member._owners)
+    for count in (1, 2, 3):
+        worker = await host.start()
+        await host.until(lambda n=count: n == sum(one.id == "poison" for one in calls))
+        worker.kill()
+    await host.start()
 
-    assert SHARD_COUNT == simulate(code.app, scenario)
+    with pytest.raises(TaskFailedError, match="died 3 times"):
+        await caller.run(poison.result())
+    assert [10] * 3 == await results(caller, others)
+    assert await caller.run(poison.retry())
+    assert 10 == await caller.run(poison.result())
 
 
-@pytest.mark.parametrize("is_entity", [True, False])
-def test_a_retry_takes_effect_once_although_the_next_owners_clock_is_ahead(is_entity: bool) -> None:
-    app, calls = App("local://"), []
-    tally = app.entity(Tally)["ada"]
+@on_host()
+async def test_a_loss_of_power_takes_back_no_submit_and_no_step(host, caller, calls):
+    host.track_flushes()
+    await begin_flow(host, caller, 10)
+    await caller.run(caller.code.step.options(key="last", delay=20).submit(0))
 
-    @app.task
-    async def note() -> None:
-        calls.append(1)
+    host.lose_power()
+    worker = await host.start()
 
-    async def scenario() -> int:
-        member: Any = app._caller.running()  # Any: its clock and its store are simulated.
-        call_once = member._call_owner_once
+    await results(worker, map(worker.code.app.run, ["k", "last"]))
+    assert ["k/1", "k/2", "k/2", "k/3", "last"] == [one.id for one in calls]
 
-        async def lose_answer(*arguments: object) -> None:
-            await call_once(*arguments)
-            await wait(1)
-            member._call_owner_once = call_once
-            member.clock.skew = 3600
-            await crash(app)
-            await wait(1)
-            raise IndeterminateError("the owner died")
 
-        member._call_owner_once = lose_answer
-        await (tally.add() if is_entity else note.submit())
+@on_host()
+async def test_a_paused_caller_holds_an_entity_briefly_and_changes_it_once(host, caller, calls):
+    paused = await host.start()
+    slow = asyncio.create_task(paused.run(paused.code.tally.add(10, 1)))
+    await wait(0.5)
+    paused.process.pause()
+
+    assert 1 == await caller.run(caller.code.tally.add(1))
+    paused.process.resume()
+
+    (outcome,) = await asyncio.gather(slow, return_exceptions=True)
+    assert (11 if outcome == 11 else 1) == await caller.run(caller.code.tally.add(0))
+
+
+class Account(Entity):
+    balance: int = 0
+
+    async def add(self, amount: int, may_raise: bool = False) -> int:
+        if self.balance + amount >= 0:
+            self.balance += amount
+        elif may_raise:
+            raise ValueError("overdrawn")
+        return self.balance
+
+
+class Shop:
+    def __init__(self, events, pause=lambda: None):
+        app = self.app = App("local://", AppConfig(session_ttl=2))
+        self.account = app.entity(Account)["ada"]
+
+        @app.task
+        async def pay(may_raise: bool) -> int | str:
+            pause()
+            try:
+                return await self.account.add(-30, may_raise)
+            except ValueError:
+                return "declined"
+
+        @app.task(retries=10)
+        async def refund() -> None:
+            is_down = asyncio.get_running_loop().kernel.now < 60
+            events.append("refused" if is_down else "refunded")
+            if is_down:
+                raise ConnectionError
+
+        @app.task
+        async def order() -> None:
+            try:
+                await signal("shipped", bool)
+            except asyncio.CancelledError:
+                await refund()
+                raise
+
+        self.pay, self.order = pay, order
+
+
+@pytest.mark.parametrize("may_raise", [False, True])
+def test_a_paused_worker_cannot_repeat_a_step_that_had_no_effect(may_raise):
+    """The entity would accept that step once its state has changed."""
+
+    async def scenario(host):
+        paused = await host.start(Shop([], lambda: paused.process.pause()))
+        caller = await host.start(worker=False)
+        run = await caller.run(caller.code.pay.submit(may_raise))
         await wait(1)
-        assert 3600 == member.clock.skew
-        return len(calls) + await tally.add() - 1
+        await host.start()
+        result = await caller.run(run.result())
+        await caller.run(caller.code.account.add(100))
+        paused.process.resume()
+        await wait(10)
+        return result, await caller.run(caller.code.account.add(0))
 
-    assert 1 == simulate(app, scenario)
+    assert ("declined" if may_raise else 0, 100) == simulate_host(partial(Shop, []), scenario)
 
 
-def test_a_takeover_lets_heartbeats_pass_between_its_replays() -> None:
-    """A recorded step never yields, so the replays that begin together would block the loop together."""
-    app, turn, per_turn = App("local://"), [0], Counter[int]()
+@pytest.mark.parametrize("kills", [0, 2])
+def test_a_clean_up_keeps_its_retries(kills):
+    events = []
 
-    @app.task
-    async def save() -> None: ...
-
-    @app.task(queue="q")
-    async def load() -> None:
-        for _ in range(REPLAYED_STEPS_PER_TURN // 2):
-            await save()
-            per_turn[turn[0]] += 1
-        await wait(100)
-
-    def count_turn() -> None:
-        turn[0] += 1
-        if turn[0] < 100:
-            asyncio.get_running_loop().call_soon(count_turn)
-
-    async def scenario() -> None:
-        for _ in range(6):
-            await load.submit()
+    async def scenario(host):
+        worker, caller = await host.start(), await host.start(worker=False)
+        run = await caller.run(caller.code.order.submit())
         await wait(1)
-        per_turn.clear()
-        assert isinstance(app._location, InMemory)
-        app._location.store.renew()
-        count_turn()
+        await caller.run(run.cancel())
+        for _ in range(kills):
+            await wait(15)
+            worker.kill()
+            worker = await host.start()
+        await host.until(lambda: "refunded" in events, 300)
+        await wait(10)
+        return await caller.run(run.status())
+
+    status = simulate_host(partial(Shop, events), scenario)
+
+    assert (1, True) == (events.count("refunded"), 5 < len(events) < 11)
+    assert ("cancelled", False, None) == (status.state, status.is_cleaning_up, status.error)
+
+
+@pytest.mark.parametrize("fault", ["kill", "close", "cut"])
+def test_a_singleton_moves_with_a_higher_token(fault):
+    tokens = []
+
+    def load():
+        code = Shop([])
+
+        @code.app.singleton
+        async def only() -> None:
+            tokens.append(token())
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                tokens.remove(token())
+                raise
+
+        return code
+
+    async def scenario(host):
+        first, _ = await start(host, 2)
         await wait(1)
+        (before,) = tokens
+        if fault == "kill":
+            first.kill()
+            tokens.clear()
+        elif fault == "close":
+            await first.close()
+        first.is_cut = True
+        await wait(3)
+        (after,) = tokens
+        assert before < after
 
-    simulate(app, scenario)
-
-    assert [REPLAYED_STEPS_PER_TURN] * 3 == list(per_turn.values())
-
-
-def test_unread_signals_keep_their_order_if_the_store_returns_them_in_another() -> None:
-    app = App("local://")
-
-    @app.task
-    async def listen() -> list[str]:
-        return [await signal("word", str) for _ in range(3)]
-
-    async def scenario() -> list[str]:
-        run = await listen.options(delay=10).submit()
-        await run.send("word", "a")
-        await run.send("word", "b")
-        with mock.patch(
-            "cache.durable.member.runs_first",
-            lambda stored: runs_first(dict(reversed(stored.items()))),
-        ):
-            await crash(app)
-            await run.send("word", "c")
-        return await run.result()
-
-    assert ["a", "b", "c"] == simulate(app, scenario)
+    simulate_host(load, scenario)
