@@ -194,12 +194,12 @@ tasks:
     cmds: ["{{.PYTHON}} benchmarks/bench_flight.py {{.CLI_ARGS}}"]
 
   bench-tasks:
-    desc: Processor time per task, beside arq, taskiq, Celery, procrastinate and DBOS; arguments after --
+    desc: The bars of jobs, beside huey, Celery and DBOS; arguments after --
     # These libraries pin other versions than the tests need, so they get their own environment.
     cmds:
       - '"{{.PYTHON}}" -m venv .venv-tasks'
       - '"{{.PYTHON}}" -m pip --python .venv-tasks install -qq --editable . --group bench-tasks'
-      - ".venv-tasks/bin/python benchmarks/bench_tasks.py {{.CLI_ARGS}}"
+      - ".venv-tasks/bin/python benchmarks/bench_task_bars.py {{.CLI_ARGS}}"
 
   bench-raft:
     desc: Consensus against etcd
