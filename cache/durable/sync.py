@@ -138,7 +138,9 @@ class SyncApp:
         if not (is_plain and client is not None and task._session is self.app._session):
             return SyncRun(self.call(_submit, task, args, kwargs), self.call)
         submit = task._prepare(client, args, kwargs)
-        if not client.call_blocking(submit):
+        if task._connection is not None:
+            client.database.submit_through_blocking(task._connection, submit)
+        elif not client.call_blocking(submit):
             self.call(client.call, submit)
         return SyncRun(task._handle(submit.id), self.call)
 

@@ -51,6 +51,7 @@ class BaseTask(Generic[P, R]):
         self._delay = self._at = 0.0
         self._on: Workers | None = None
         self._priority: int | None = None
+        self._connection: object = None
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
@@ -88,6 +89,7 @@ class BaseTask(Generic[P, R]):
         delay: Duration | datetime | None = None,
         priority: int | None = None,
         on: Workers | None = None,
+        connection: object = None,
     ) -> Self:
         """Return a copy of this task with options for `submit`. It keeps the options that are not given.
 
@@ -97,8 +99,12 @@ class BaseTask(Generic[P, R]):
             delay: the time before the run starts, or a `datetime` with a time zone at which it does.
             priority: replaces the task's own priority.
             on: replaces the task's own `on=`, which it must have. It also applies to a call inside a run.
+            connection: a psycopg connection to the app's PostgreSQL database. The run commits or rolls back
+                with its transaction. Such a submit is never a step.
         """
         other = copy.copy(self)
+        if connection is not None:
+            other._connection = connection
         if key is not None:
             other._key = check_name("key", key)
         if isinstance(delay, datetime):
@@ -128,7 +134,11 @@ class BaseTask(Generic[P, R]):
             IndeterminateError: the call may be stored. Submit it again with the same key.
         """
         frame = CURRENT.get()
-        if isinstance(frame, Turn):
+        if self._connection is not None:
+            client = self._session.running()
+            submit = self._prepare(client, args, kwargs)
+            await client.database.submit_through(self._connection, submit)
+        elif isinstance(frame, Turn):
             submit = self._prepare(self._session.running(), args, kwargs, entity=frame.entity)
             if frame.has_ended:
                 raise UsageError(
@@ -229,7 +239,8 @@ class BaseTask(Generic[P, R]):
 
     def _require_no_options(self, *, may_direct: bool) -> None:
         is_directed = self._on is not None or self._priority is not None
-        if self._key is not None or self._delay or self._at or (is_directed and not may_direct):
+        is_for_submit = self._key or self._delay or self._at or self._connection is not None
+        if is_for_submit or (is_directed and not may_direct):
             raise UsageError(f"{self.name}.options(…) applies only to submit; add .submit(…)")
 
     async def _call(self, args: tuple[object, ...], kwargs: dict[str, object]) -> R:

@@ -171,8 +171,9 @@ class Once(Operation[bool], frozen=True):
 
 def find_receipt(tables: Tables, receipt: str, digest: str) -> bytes | None:
     """Return the result of an earlier call, or raise `KeyConflictError` if that had another digest."""
+    # `+ 0` keeps a planner from using the index of that column.
     found = tables.read(
-        "SELECT digest, value FROM jobs_receipts WHERE id = ? AND expires > ?",
+        "SELECT digest, value FROM jobs_receipts WHERE id = ? AND expires + 0 > ?",
         (receipt, tables.now),
     )
     if found and found[0][0] != digest:
@@ -186,10 +187,11 @@ def find_receipt(tables: Tables, receipt: str, digest: str) -> bytes | None:
 def add_receipt(tables: Tables, receipt: str, digest: str, value: bytes, keep: float) -> None:
     """Store the result of a call for `keep` seconds, in place of up to two that have expired."""
     if keep:
+        tables.write("DELETE FROM jobs_receipts WHERE id = ?", (receipt,))
         tables.write(
-            "DELETE FROM jobs_receipts WHERE id = ? OR id IN"
+            "DELETE FROM jobs_receipts WHERE id IN"
             " (SELECT id FROM jobs_receipts WHERE expires <= ? ORDER BY expires LIMIT 2)",
-            (receipt, tables.now),
+            (tables.now,),
         )
         tables.write(
             "INSERT INTO jobs_receipts VALUES (?, ?, ?, ?)",

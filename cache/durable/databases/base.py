@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 from cache.clock import Clock
 from cache.durable.config import AppConfig
 from cache.durable.data.operation import Operation
+from cache.durable.data.requests import Submit
+from cache.errors import ConfigError
 
 if TYPE_CHECKING:
     from cache.cluster.opened import ClusterCache
@@ -46,6 +48,17 @@ class Database:
     def apply_blocking(self, operation: Operation[Any], timeout: float) -> list[Any] | None:
         """Act like `apply` in the calling thread, which may be any. Return None to go through the loop."""
         return None
+
+    async def submit_through(self, connection: object, submit: Submit) -> None:
+        """Add a run within the transaction of the application's own connection."""
+        self.submit_through_blocking(connection, submit)
+
+    def submit_through_blocking(self, connection: object, submit: Submit) -> None:
+        """Act like `submit_through` in the calling thread."""
+        raise ConfigError(
+            "connection= needs an app that stores its work in PostgreSQL; leave it out, and submit after"
+            " the commit"
+        )
 
     async def listen(self, on_change: Callable[[], None]) -> None:
         """Call `on_change` on this loop soon after a batch of any process that `wakes` has changed a row, until `close`.

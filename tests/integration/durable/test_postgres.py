@@ -1,369 +1,319 @@
-"""Failures that only PostgreSQL and etcd have."""
+"""What only PostgreSQL and etcd have: connections, fail-over, privileges, and the caller's transaction."""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 import signal
 import socket
 import threading
 import uuid
-from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
+from contextlib import AsyncExitStack, closing
 from unittest import mock
 
-import msgspec
+import psycopg
 import pytest
+import sqlalchemy
+from psycopg.rows import dict_row
+from sqlalchemy.orm import Session
 
-from cache.cluster.discovery.etcd import EtcdPeers
-from cache.cluster.discovery.etcd_gateway import EtcdError, Json
-from cache.cluster.ids import Address
 from cache.cluster.transport.inherited import let_go
-from cache.durable import App, AppConfig, Entities
-from cache.durable.placement import Offer, Rank
-from cache.durable.postgres import statements
-from cache.durable.postgres.connection import Database
-from cache.durable.postgres.rosters import EtcdRoster
-from cache.durable.postgres.store import PostgresStore
-from cache.durable.store import SHARD_COUNT, ShardWrite
-from cache.errors import ConfigError, IndeterminateError, RejectedError, StorageFailedError
+from cache.durable import App, AppConfig, KeyConflictError, SyncApp, UnknownRunError, UsageError
+from cache.durable.data.operation import Operation
+from cache.durable.data.queries import ReadNames
+from cache.durable.data.requests import Submit
+from cache.durable.databases.postgres.connection import Connection
+from cache.durable.databases.postgres.location import InPostgres
+from cache.errors import (
+    CodecError,
+    ConfigError,
+    IndeterminateError,
+    RejectedError,
+    StorageFailedError,
+    StorageMismatchError,
+    UnavailableError,
+)
 from tests.integration.durable.test_stores import Counter
-from tests.integration.etcd_server import etcd_server
-from tests.integration.postgres_server import Postgres, postgres_server
+from tests.integration.postgres_server import postgres_server
 from tests.integration.waiting import eventually
 from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 
-CONFIG = AppConfig(session_ttl=2, operation_timeout=2)
+
+@pytest.fixture
+def name():
+    return f"t{uuid.uuid4().hex[:16]}"
 
 
-def load(url: str, keeper: str | None = None) -> tuple[App, Entities[Counter]]:
-    app = App(url, CONFIG, name=uuid.uuid4().hex, keeper=keeper)
-    return app, app.entity(Counter)
+@pytest.fixture
+def sql(postgres):
+    def run(statement, url=postgres.url):
+        with psycopg.connect(url, autocommit=True) as connection:
+            cursor = connection.execute(statement)
+            return cursor.description and cursor.fetchall()
+
+    return run
 
 
-async def add_once(counters: Entities[Counter], key: str) -> int:
-    """Repeat an increment under one key until it is acknowledged."""
+@pytest.fixture
+async def connect(postgres, name):
+    """Opens the `Database` of one more process."""
+    async with AsyncExitStack() as stack:
+
+        async def connect(worker=None, *, url=postgres.url, keeper=None, timeout=20):
+            config = AppConfig(operation_timeout=timeout)
+            database = await InPostgres.of(url, name, keeper).open(config, is_worker=True)
+            stack.push_async_callback(database.close)
+            if worker:
+                await database.enter(worker)
+            return database
+
+        yield connect
+
+
+async def double(number: int) -> int:
+    return 2 * number
+
+
+def submit(key):
+    return Submit(key, "task", None, '{"task":"task"}', b"", is_keyed=True)
+
+
+async def insist(function, *arguments):
+    """Repeat a call until it is acknowledged."""
     async with asyncio.timeout(60):
         while True:
             try:
-                return await counters.options(key=key)["a"].add(1)
+                return await function(*arguments)
             except (RejectedError, IndeterminateError):
-                continue
+                await asyncio.sleep(0.05)
 
 
-async def has_stopped_serving(app: App) -> None:
-    async def is_so() -> bool:
-        return not app._caller.running().store.owned()
+async def sees_death(database, worker):
+    async def is_so():
+        return worker not in await database.pulses([worker])
 
-    await eventually(is_so, within=60, what="the end of the lease")
-
-
-@asynccontextmanager
-async def joined(app: App, config: AppConfig) -> AsyncIterator[PostgresStore]:
-    store = (await app._location.open(config, is_worker=True)).store
-    assert isinstance(store, PostgresStore)
-    async with asyncio.timeout(60):
-        try:
-            await store.join(Offer(Address("127.0.0.1:1"), Rank.WORKER))
-            yield store
-        finally:
-            await store.close()
+    await eventually(is_so, within=30, what=f"the death of {worker}")
 
 
-async def test_work_continues_after_a_crash_of_the_server(postgres: Postgres) -> None:
-    app, counters = load(postgres.url)
+class Stall(Operation[None], frozen=True):
+    """Stops inside its transaction, after a read whose result it may leave unread."""
+
+    has_begun: threading.Event
+    may_end: threading.Event
+    database: object = None
+
+    def apply(self, tables):
+        if self.database is not None:  # As a process that is stopped while it receives.
+            wire = self.database._session.connection._wire
+            wire.send_query_params(b"SELECT repeat('x', 50000000)", None)
+            wire.pipeline_sync()
+        self.has_begun.set()
+        self.may_end.wait(60)
+        tables.write("DELETE FROM jobs_runs")
+
+
+# -- outages -------------------------------------------------------------------------------------
+
+
+async def test_work_continues_after_a_crash_of_the_server(postgres, name):
+    app = App(postgres.url, AppConfig(operation_timeout=2, crashes_max=1), name=name)
+    calls, has_begun, may_end = [], asyncio.Event(), asyncio.Event()
+
+    @app.task
+    async def long() -> int:
+        calls.append(has_begun.set())
+        await may_end.wait()
+        return len(calls)
+
     async with app:
-        assert 1 == await add_once(counters, "before")
-
+        run = await insist(long.options(key="k").submit)
+        await has_begun.wait()
         await asyncio.to_thread(postgres.kill)
         try:
-            await has_stopped_serving(app)
             with pytest.raises(RejectedError, match=r"PostgreSQL at 127\.0\.0\.1/postgres: "):
-                await counters["a"].add(10)
+                await long.submit()
+            may_end.set()
         finally:
             await asyncio.to_thread(postgres.start)
 
-        assert 2 == await add_once(counters, "after")
+        assert 1 == await insist(run.result)
 
 
-async def test_a_silent_server_hangs_neither_a_call_nor_the_shutdown(postgres: Postgres) -> None:
-    app, counters = load(postgres.url)
-    async with app:
-        assert 1 == await add_once(counters, "before")
-        with postgres.paused():
-            with pytest.raises((IndeterminateError, RejectedError)):
-                await counters.options(key="during")["a"].add(1)
-            await app.close()
-    async with app:
-        assert 2 == await add_once(counters, "during")
+async def test_a_silent_server_hangs_neither_a_call_nor_the_shutdown(postgres, name):
+    app = App(postgres.url, AppConfig(operation_timeout=1, leave_timeout=1), name=name)
+    counter = app.entity(Counter).options(key="once")["a"]
+    async with asyncio.timeout(60):
+        async with app:
+            with postgres.paused():
+                with pytest.raises((IndeterminateError, RejectedError)):
+                    await counter.add(1)
+                await app.close()
+        async with app:
+            assert 1 == await insist(counter.add, 1)
 
 
-async def test_a_write_that_its_sender_gave_up_cannot_overwrite_a_later_one(
-    postgres: Postgres,
-) -> None:
-    store = (await load(postgres.url)[0]._location.open(AppConfig(), is_worker=True)).store
-    assert isinstance(store, PostgresStore)
+@pytest.mark.parametrize("is_receiving", [False, True])
+async def test_a_stopped_process_loses_the_lock_and_its_transaction(
+    connect, sql, name, is_receiving
+):
+    stopped, other = await connect(timeout=2), await connect(timeout=2)
+    stall = Stall(threading.Event(), threading.Event(), stopped if is_receiving else None)
+    stalled = asyncio.ensure_future(stopped.apply([stall], 2))
+    await asyncio.to_thread(stall.has_begun.wait)
     try:
-        await store.join(Offer(Address("127.0.0.1:1"), Rank.WORKER))
-        token, store._numbers = store.owned()[0], itertools.count(2, -1)
-
-        await store._write([ShardWrite(0, token, {b"key": b"later"})])
-        await store._write([ShardWrite(0, token, {b"key": b"earlier"})])
-
-        assert {0: {b"key": b"later"}} == await store.read({0: token})
+        assert [None] == await other.apply([submit("a")], 30)
     finally:
-        await store.close()
+        stall.may_end.set()
+
+    with pytest.raises((IndeterminateError, RejectedError)):
+        await stalled
+    assert [("a",)] == sql(f"SELECT id FROM cachegrid_{name}_runs")
 
 
-async def test_a_worker_lives_until_it_has_lost_both_connections(postgres: Postgres) -> None:
-    app, config = load(postgres.url)[0], AppConfig(session_ttl=600)
-    async with joined(app, config) as stalled, joined(app, config) as other:
-        await stalled._scope.close()
-
-        async def is_alive_without(database: Database) -> bool:
-            ((backend,),) = await database.run("SELECT pg_backend_pid()")
-            await database.close()
-
-            async def has_ended() -> bool:
-                return (backend,) not in await other._writing.run(
-                    "SELECT pid FROM pg_stat_activity"
-                )
-
-            await eventually(has_ended, within=60, what="the end of the server process")
-            await other._look()
-            return stalled._member in other._view.members
-
-        assert await is_alive_without(stalled._ownership)
-        assert not await is_alive_without(stalled._writing)
-
-
-async def test_a_worker_survives_a_restart_of_the_server(postgres: Postgres) -> None:
-    app, config = load(postgres.url)[0], AppConfig(session_ttl=600)
-    async with joined(app, config) as late, joined(app, config) as other:
-        await late._scope.close()
-        await other._scope.close()
-        await asyncio.to_thread(postgres.kill)
-        await asyncio.to_thread(postgres.start)
-        await other._ownership.close()
-
-        await other._look()
-
-        assert late._member in other.members()
-
-
-@pytest.mark.parametrize("server", ["same", "other"])
-async def test_workers_ignore_those_of_a_copy_of_their_database_in_the_same_etcd(
-    postgres: Postgres, tmp_path: Path, server: str
-) -> None:
-    """Otherwise they would pass runs to a staging system that was restored from their backup."""
-    name, config = f"copy_{uuid.uuid4().hex}", AppConfig(session_ttl=600)
-    async with AsyncExitStack() as stack:
-        keeper = (await stack.enter_async_context(etcd_server(tmp_path))).url.replace(
-            "http", "etcd"
-        )
-        app = App(postgres.url, name=name, keeper=keeper)
-        original = await stack.enter_async_context(joined(app, config))
-        if server == "same":
-            await original._writing.run(f"CREATE DATABASE {name}")
-            url = f"{postgres.url}?dbname={name}"
-        else:
-            url = stack.enter_context(postgres_server()).url
-        ((version, secret, _),) = await original._writing.run(statements.READ_APP, {"app": name})
-        row = {"app": name, "format": version, "secret": secret, "keeper": "etcd"}
-        stack.push_async_callback((database := Database(url, 60)).close)
-        await database.run(statements.CREATE_TABLES)
-        await database.run(statements.ADD_APP, row | {"shard_count": SHARD_COUNT})
-
-        copy = await stack.enter_async_context(joined(App(url, name=name, keeper=keeper), config))
-        await original._look()
-
-        assert [original._member] == list(original.members())
-        assert [copy._member] == list(copy.members())
-
-
-async def test_a_read_may_exceed_the_timeout_while_rows_arrive(
-    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    slow = f"{statements.READ_RECORDS} AND pg_sleep(0.1)::text = ''"
-    monkeypatch.setattr(statements, "READ_RECORDS", slow)
-    records = {bytes([number]): bytes(20_000) for number in range(30)}
-    async with joined(load(postgres.url)[0], AppConfig(operation_timeout=2)) as store:
-        token = store.owned()[0]
-        await store.write([ShardWrite(0, token, {**records})])
-
-        assert {0: records} == await store.read({0: token})
-
-
-async def test_a_large_write_may_exceed_the_timeout(
-    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(statements, "WRITE", f"{statements.WRITE}, pg_sleep(2.5)")
-    records = {b"key": bytes(10_000_000)}
-    async with joined(load(postgres.url)[0], AppConfig(operation_timeout=2)) as store:
-        token = store.owned()[0]
-        await store.write([ShardWrite(0, token, {**records})])
-
-        assert {0: records} == await store.read({0: token})
-
-
-async def test_a_statement_that_was_given_up_stops_waiting_for_its_lock(postgres: Postgres) -> None:
-    lock = "SELECT pg_advisory_lock(17)"
-    holder, waiter = Database(postgres.url, 60), Database(postgres.url, 1)
-
-    async def nobody_waits() -> bool:
-        return not await holder.run("SELECT pid FROM pg_locks WHERE objid = 17 AND NOT granted")
-
+async def test_reads_and_submits_without_a_key_do_not_wait_for_the_lock(connect):
+    holder, other = await connect(timeout=600), await connect()
+    stall = Stall(threading.Event(), threading.Event())
+    stalled = asyncio.ensure_future(holder.apply([stall], 600))
+    await asyncio.to_thread(stall.has_begun.wait)
     try:
-        await holder.run(lock)
-        with pytest.raises(StorageFailedError):
-            await waiter.run(lock)
-
-        await eventually(nobody_waits, within=10, what="the end of the wait")
+        await other.apply([Submit("a", "task", None, "lane", b"")], 20)
+        assert ["lane"] == (await other.apply([ReadNames()], 20))[0].lanes
+        with pytest.raises(UnavailableError):
+            await other.apply([submit("b")], 0.2)
     finally:
-        await waiter.close()
-        await holder.close()
+        stall.may_end.set()
+        await stalled
 
 
-async def test_a_cancelled_statement_does_not_fail_the_next_one(postgres: Postgres) -> None:
-    """The server is silent, so it confirms no cancellation, and the caller cancels again."""
-    database = Database(postgres.url, 60)
-    try:
-        await database.run("SELECT 1")
-        with postgres.paused():
-            async with asyncio.TaskGroup() as group:
-                statement = group.create_task(database.run("SELECT 2"))
-                while not statement.done():
-                    await asyncio.sleep(0)
-                    statement.cancel()
-
-        assert [(3,)] == await database.run("SELECT 3")
-    finally:
-        await database.close()
+async def test_a_name_that_cannot_be_indexed_is_refused(connect):
+    with pytest.raises(CodecError, match="shorter"):
+        await (await connect()).apply([submit(os.urandom(5000).hex())], 20)
 
 
-async def test_a_connection_that_cannot_write_is_replaced(postgres: Postgres) -> None:
-    """During a fail-over, the database's name can still lead to the old primary, which is now a standby."""
-    database, write = Database(postgres.url, 60), "CREATE TEMPORARY TABLE written ()"
-    try:
-        await database.run("SET default_transaction_read_only = on")
-        with pytest.raises(StorageFailedError, match="read-only"):
-            await database.run(write)
-
-        assert [] == await database.run(write)
-    finally:
-        await database.close()
+# -- who is alive --------------------------------------------------------------------------------
 
 
-async def test_a_standby_does_not_hide_the_primary(postgres: Postgres) -> None:
-    """A new owner that read from a standby could miss the last writes of the previous owner."""
-    with postgres_server() as standby:
-        standby.kill()
-        (standby._data / "standby.signal").touch()
-        standby.start()
-        database = Database(postgres.url.replace("@", f"@127.0.0.1:{standby.port},"), 60)
-        try:
-            assert [(False,)] == await database.run("SELECT pg_is_in_recovery()")
-        finally:
-            await database.close()
+async def test_a_worker_lives_until_it_has_lost_both_connections(connect):
+    dying, other = await connect("dying"), await connect("other")
+    await dying.apply([ReadNames()], 20)
+
+    await dying._watch.close()
+    for _ in range(5):
+        assert "dying" in await other.pulses(["dying"])
+
+    await dying.close()
+    await sees_death(other, "dying")
 
 
-async def test_a_silent_host_does_not_hide_the_next_one_of_the_url(postgres: Postgres) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        url = postgres.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
-        database = Database(url, 2)
-        try:
-            assert [(1,)] == await database.run("SELECT 1")
-        finally:
-            await database.close()
+async def test_an_earlier_name_of_a_process_is_dead(connect):
+    renamed, other = await connect("old"), await connect("other")
+
+    await renamed.enter("new")
+
+    await sees_death(other, "old")
+    assert (await other.pulses(["new"]))["new"] is not None
 
 
-async def test_a_silent_address_does_not_hide_the_next_one_of_its_name(postgres: Postgres) -> None:
-    with socket.create_server(("127.0.0.2", postgres.port)):
-        found = [
-            *socket.getaddrinfo("127.0.0.2", postgres.port, type=socket.SOCK_STREAM),
-            *socket.getaddrinfo("127.0.0.1", postgres.port, type=socket.SOCK_STREAM),
-        ]
-        database = Database(postgres.url.replace("127.0.0.1", "db.test"), 10)
-        try:
-            with mock.patch.object(socket, "getaddrinfo", return_value=found):
-                assert [(1,)] == await database.run("SELECT 1")
-        finally:
-            await database.close()
+async def test_a_restart_of_the_server_is_no_death_and_rings_the_bell(postgres, connect):
+    late, other, rung = await connect("late"), await connect("other"), asyncio.Event()
+    await other.listen(rung.set)
+    await asyncio.to_thread(postgres.kill)
+    await late.close()
+    rung.clear()
+    await asyncio.to_thread(postgres.start)
 
-
-async def test_the_exit_would_not_wait_for_the_lookup_of_the_database() -> None:
-    """Python joins the threads of all pools before the app can close."""
-    is_awaited: list[bool] = []
-
-    def look_up(*_: object, **__: object) -> None:
-        thread = threading.current_thread()
-        is_awaited.append(not thread.daemon)
-        raise socket.gaierror
-
-    with mock.patch.object(socket, "getaddrinfo", look_up), pytest.raises(StorageFailedError):
-        await Database("postgresql://db.test/jobs", 10).run("SELECT 1")
-
-    assert [False] == is_awaited
-
-
-async def test_a_connection_opens_while_the_default_executor_is_full(postgres: Postgres) -> None:
-    """Tasks that use `asyncio.to_thread` must not delay a takeover, which opens a connection."""
-    loop, done = asyncio.get_running_loop(), threading.Event()
-    loop.set_default_executor(ThreadPoolExecutor(1))
-    busy = loop.run_in_executor(None, done.wait)
-    database = Database(postgres.url.replace("127.0.0.1", "localhost"), 10)
-    try:
-        assert [(1,)] == await database.run("SELECT 1")
-    finally:
-        done.set()
-        await busy
-        await database.close()
+    await asyncio.wait_for(rung.wait(), 30)
+    for _ in range(5):
+        assert {"late": None} == await insist(other.pulses, ["late"])
 
 
 @pytest.mark.filterwarnings("ignore:This process")
-async def test_a_forked_child_does_not_keep_a_connection_open(postgres: Postgres) -> None:
-    """Otherwise a killed worker would seem alive for as long as the child of a task lives."""
-    database, other = Database(postgres.url, 60), Database(postgres.url, 60)
-    ((backend,),) = await database.run("SELECT pg_backend_pid()")
+async def test_a_forked_child_does_not_keep_a_killed_worker_alive(connect):
+    parent, other = await connect("parent"), await connect("other")
     if (child := os.fork()) == 0:
         try:
             signal.pause()
         finally:
             os._exit(0)
-
-    async def has_ended() -> bool:
-        return (backend,) not in await other.run("SELECT pid FROM pg_stat_activity")
-
     try:
-        assert [(backend,)] == await database.run("SELECT pg_backend_pid()")
-        assert database._connection is not None
-        let_go([database._connection])  # As at a kill, the server gets no message.
+        await parent.pulses([])
+        parent._watch._keeping.cancel()
+        parent._watch._stop_reading()
+        let_go([parent._watch._session.connection])  # As at a kill, the server gets no message.
 
-        await eventually(has_ended, within=15, what="the end of the server process")
+        await sees_death(other, "parent")
     finally:
         os.kill(child, signal.SIGKILL)
         await asyncio.to_thread(os.waitpid, child, 0)
-        await database.close()
-        await other.close()
 
 
-async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
-    name, database = f"ascii_{uuid.uuid4().hex}", Database(postgres.url, 60)
-    try:
-        await database.run(
-            f"CREATE DATABASE {name} ENCODING SQL_ASCII LOCALE 'C' TEMPLATE template0"
-        )
-    finally:
-        await database.close()
-    app, counters = load(f"{postgres.url}?dbname={name}")
+async def test_pulses_stop_without_etcd_and_return_with_it(connect, etcd):
+    keeper = etcd.url.replace("http", "etcd")
+    database = await insist(lambda: connect("a", keeper=keeper))
+    await etcd.kill()
 
-    async with app:
-        assert 1 == await add_once(counters, "key")
+    with pytest.raises(UnavailableError, match="etcd"):
+        await database.pulses(["a"])
+
+    await etcd.start()
+    assert await insist(database.pulses, ["a"]) != await insist(database.pulses, ["a"])
+
+
+async def test_a_lease_does_not_count_in_a_copy_of_the_database(postgres, connect, etcd, sql, name):
+    keeper = etcd.url.replace("http", "etcd")
+    sql(f"CREATE DATABASE {name}")
+    original = await insist(lambda: connect("original", keeper=keeper))
+    copy = await insist(lambda: connect("copy", url=f"{postgres.url}?dbname={name}", keeper=keeper))
+
+    await insist(original.pulses, [])
+
+    assert {"original": None} == await insist(copy.pulses, ["original"])
+
+
+async def test_another_keeper_is_refused_while_a_worker_runs(postgres, name):
+    async with App(postgres.url, name=name):
+        with pytest.raises(ConfigError, match="is postgresql, not etcd; to change it, stop"):
+            await App(postgres.url, name=name, keeper=f"etcd://127.0.0.1:{free_port()}").start()
+
+
+# -- connections ---------------------------------------------------------------------------------
+
+
+async def test_a_fail_over_skips_the_standby_and_finds_the_new_primary(postgres, connect, sql):
+    with postgres_server() as first:
+        url = postgres.url.replace("@", f"@127.0.0.1:{first.port},")
+        await connect()
+        database = await connect(url=url)
+        await database.apply([submit("a")], 20)
+        first.kill()
+        (first._data / "standby.signal").touch()
+        first.start()
+
+        assert [None] == await database.apply([submit("b")], 20)
+        assert [(True,)] == sql("SELECT pg_is_in_recovery()", first.url)
+
+
+async def test_a_connection_that_can_no_longer_write_is_replaced(connect):
+    database = await connect()
+    await database.apply([submit("a")], 20)
+    database._session.connection.run("SET default_transaction_read_only = on")
+
+    assert [None] == await database.apply([submit("b")], 20)
+
+
+def test_a_silent_address_does_not_hide_the_next_one(postgres):
+    with socket.create_server(("127.0.0.2", postgres.port)):
+        found = [
+            *socket.getaddrinfo("127.0.0.2", postgres.port, type=socket.SOCK_STREAM),
+            *socket.getaddrinfo("127.0.0.1", postgres.port, type=socket.SOCK_STREAM),
+        ]
+        with (
+            mock.patch.object(socket, "getaddrinfo", return_value=found),
+            closing(Connection(postgres.url.replace("127.0.0.1", "db.test"), 600)) as connection,
+        ):
+            assert [(1,)] == connection.run("SELECT 1")
 
 
 @pytest.mark.parametrize(
@@ -373,110 +323,141 @@ async def test_a_database_without_an_encoding_works(postgres: Postgres) -> None:
         ("idle_session_timeout", "10min", "0"),
         ("statement_timeout", "30s", "0"),
         ("tcp_keepalives_idle", "7200", "30"),
+        ("synchronous_commit", "off", "on"),
+        ("synchronous_commit", "remote_apply", "remote_apply"),
     ],
 )
-async def test_a_harmful_default_of_the_server_does_not_apply(
-    postgres: Postgres, setting: str, default: str, used: str
-) -> None:
-    database = Database(f"{postgres.url}?options=-c%20{setting}%3D{default}", 60)
-    try:
-        assert [(used,)] == await database.run(f"SHOW {setting}")
-    finally:
-        await database.close()
+def test_a_harmful_default_of_the_server_does_not_apply(postgres, setting, default, used):
+    with closing(
+        Connection(f"{postgres.url}?options=-c%20{setting}%3D{default}", 60)
+    ) as connection:
+        assert [(used,)] == connection.run(f"SHOW {setting}")
 
 
-@pytest.mark.parametrize(("default", "used"), [("off", "on"), ("remote_apply", "remote_apply")])
-async def test_a_commit_waits_for_the_disk_whatever_the_default_of_the_server(
-    postgres: Postgres, default: str, used: str
-) -> None:
-    database = Database(f"{postgres.url}?options=-c%20synchronous_commit%3D{default}", 60)
-    try:
-        assert [(used,)] == await database.run("SHOW synchronous_commit")
-    finally:
-        await database.close()
+async def test_an_unreachable_server_fails_the_start_without_showing_the_password():
+    with pytest.raises(StorageFailedError, match=r"PostgreSQL at 127\.0\.0\.1/shop: ") as raised:
+        await App(f"postgresql://ada:hunter2@127.0.0.1:{free_port()}/shop").start()
+
+    assert "hunter2" not in str(raised.value)
 
 
-async def test_a_worker_stops_serving_without_etcd_and_returns_with_it(
-    postgres: Postgres, tmp_path: Path
-) -> None:
-    async with etcd_server(tmp_path) as etcd:
-        app, counters = load(postgres.url, etcd.url.replace("http", "etcd"))
-        async with app:
-            assert 1 == await add_once(counters, "before")
-            await etcd.kill()
-            await has_stopped_serving(app)
-            await etcd.start()
-            assert 2 == await add_once(counters, "after")
+# -- tables --------------------------------------------------------------------------------------
 
 
-async def test_a_heartbeat_moves_to_the_lease_that_replaces_an_unconfirmed_one(
-    tmp_path: Path,
-) -> None:
-    async with etcd_server(tmp_path) as etcd, AsyncExitStack() as stack:
-        roster = EtcdRoster(EtcdPeers(endpoints=(etcd.url,)), "work", "a", 600)
-        stack.push_async_callback(roster.withdraw)
-        await roster.beat(b"same")
-        folder = roster._folder
-        old, folder._lease = folder._lease, "1"  # etcd confirms no renewal of this one.
-
-        await roster.beat(b"same")
-        assert roster._ask is not None
-        await roster._ask("/v3/lease/revoke", {"ID": old})
-
-        assert 1 == await roster.count()
+async def works(url, name, key="k"):
+    app = App(url, name=name)
+    task = app.task(double)
+    async with app:
+        return 42 == await (await task.options(key=key).submit(21)).result()
 
 
-async def test_a_roster_lists_members_whose_heartbeats_exceed_a_page_and_a_mebibyte(
-    tmp_path: Path,
-) -> None:
-    heartbeats = {f"m{number}": bytes([number]) * 20_000 for number in range(70)}
-    async with etcd_server(tmp_path) as etcd, AsyncExitStack() as stack:
-        for name, heartbeat in heartbeats.items():
-            pair = {"key": f"/cachegrid/work/{name}".encode(), "value": heartbeat}
-            await etcd.ask("/v3/kv/put", msgspec.to_builtins(pair))
-        roster = EtcdRoster(EtcdPeers(endpoints=(etcd.url,)), "work", "m0", 600)
-        stack.push_async_callback(roster.withdraw)
+@pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])
+async def test_any_name_fits_a_database_in_another_encoding(postgres, sql, name, encoding):
+    sql(f"CREATE DATABASE {name} ENCODING {encoding} LOCALE 'C' TEMPLATE template0")
 
-        assert heartbeats == await roster.beat(heartbeats["m0"])
+    assert await works(f"{postgres.url}?dbname={name}", "Shop.eu-" * 8, key="注文")
 
 
-async def test_a_member_withdraws_a_heartbeat_whose_confirmation_was_lost(tmp_path: Path) -> None:
-    async with etcd_server(tmp_path) as etcd:
-        roster = EtcdRoster(EtcdPeers(endpoints=(etcd.url,)), "work", "a", 600)
+async def test_the_documented_privileges_are_enough(postgres, sql, name):
+    owner, user = (postgres.url.replace("shop@", f"{name}{one}@") for one in "ab")
+    sql(
+        f"CREATE ROLE {name}a LOGIN; CREATE ROLE {name}b LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC"
+    )
+    with pytest.raises(ConfigError, match="GRANT USAGE, CREATE ON SCHEMA public"):
+        await works(owner, name)
 
-        async def ask(path: str, question: Json) -> Json:
-            answer: Json = await etcd.ask(path, question)
-            if path == "/v3/kv/put":
-                raise EtcdError("the connection was lost")
-            return answer
+    sql(f"GRANT USAGE, CREATE ON SCHEMA public TO {name}a")
+    assert await works(owner, name)
 
-        roster._ask = ask
-        with pytest.raises(StorageFailedError):
-            await roster.beat(b"alive")
-        assert 1 == await roster.count()
+    sql(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}b")
+    assert await works(user, name, key="other")
 
-        await roster.withdraw()
-
-        assert 0 == await roster.count()
+    sql(f"CREATE SCHEMA {name}b AUTHORIZATION {name}b")
+    assert await works(user, f"{name}_own")
 
 
-async def test_workers_with_different_keepers_are_refused(postgres: Postgres) -> None:
-    name = uuid.uuid4().hex
-    async with App(postgres.url, name=name):
-        with pytest.raises(
-            ConfigError, match=r"is postgresql, not etcd\. To change it, stop all workers"
-        ):
-            await App(postgres.url, name=name, keeper="etcd://127.0.0.1:1").start()
+async def test_processes_that_start_together_create_the_tables_once(connect):
+    databases = await asyncio.gather(*(connect() for _ in range(4)))
+
+    assert [[None]] * 4 == [await one.apply([submit("a")], 20) for one in databases]
 
 
-async def test_a_report_creates_no_application(postgres: Postgres) -> None:
+async def test_a_later_format_is_refused(connect, sql, name):
+    await connect()
+    sql(f"UPDATE cachegrid_{name}_numbers SET value = value + 1 WHERE name = 'format'")
+
+    with pytest.raises(StorageMismatchError, match="newer version"):
+        await connect()
+
+
+async def test_a_report_creates_no_application(postgres):
     for _ in range(2):
         with pytest.raises(ConfigError, match="the database has no app named 'typo'"):
             await App(postgres.url, name="typo").report()
 
 
-async def test_an_unreachable_server_fails_the_start_without_showing_the_password() -> None:
-    with pytest.raises(StorageFailedError, match=r"PostgreSQL at 127\.0\.0\.1/shop: ") as raised:
-        await App(f"postgresql://ada:hunter2@127.0.0.1:{free_port()}/shop").start()
+# -- the caller's transaction --------------------------------------------------------------------
 
-    assert "hunter2" not in str(raised.value)
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_a_submit_commits_or_rolls_back_with_its_connection(postgres, name, is_async):
+    app = App(postgres.url, name=name)
+    task = app.task(double)
+
+    async def call(function, *arguments, **options):
+        result = function(*arguments, **options)
+        return await result if is_async else result
+
+    kind = psycopg.AsyncConnection if is_async else psycopg.Connection
+    async with app, AsyncExitStack() as stack:
+        connection = await call(kind.connect, postgres.url, row_factory=dict_row)
+        stack.push_async_callback(call, connection.close)
+        dropped = await task.options(connection=connection).submit(1)
+        await call(connection.rollback)
+        keyed = task.options(connection=connection, key="é")
+        kept = await keyed.submit(2)
+        with pytest.raises(KeyConflictError):
+            await keyed.submit(3)
+
+        assert 8 == await (await task.options(key="other").submit(4)).result()
+        with pytest.raises(UnknownRunError):
+            await kept.status()
+        await call(connection.commit)
+
+        assert 4 == await kept.result()
+        with pytest.raises(UnknownRunError):
+            await dropped.status()
+
+
+def test_a_blocking_submit_joins_a_session_of_sqlalchemy(postgres, name):
+    app = App(postgres.url, name=name)
+    task = app.task(double)
+    url = postgres.url.replace("postgresql", "postgresql+psycopg")
+    engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
+    with SyncApp(app) as jobs, Session(engine) as session:
+        runs = []
+        for end in (session.rollback, session.commit):
+            connection = session.connection().connection.driver_connection
+            runs.append(jobs.submit(task.options(connection=connection), 21))
+            end()
+
+        assert 42 == runs[1].result(60)
+        with pytest.raises(UnknownRunError):
+            runs[0].status()
+
+
+async def test_a_connection_that_cannot_take_the_run_is_refused(postgres, name):
+    app, local = App(postgres.url, name=name), App("local://")
+    task, local_task = app.task(double), local.task(double)
+
+    with psycopg.connect(f"{postgres.url}?dbname=template1") as other:
+        async with app, local:
+            with pytest.raises(ConfigError, match="another database"):
+                await task.options(connection=other).submit(1)
+            with pytest.raises(ConfigError, match="connection= got str"):
+                await task.options(connection=postgres.url).submit(1)
+            with pytest.raises(ConfigError, match="connection= needs .* PostgreSQL"):
+                await local_task.options(connection=other).submit(1)
+            with pytest.raises(UsageError, match="only to submit"):
+                await task.options(connection=other)(1)
+        assert (1,) == other.execute("SELECT 1").fetchone()

@@ -33,7 +33,7 @@ from cache.errors import ConfigError
         (
             "local://",
             {"keeper": "etcd://a:1"},
-            "keeper= and network= apply only to a postgresql:// URL",
+            "keeper= applies only to a postgresql:// URL",
         ),
         ("postgresql://a/b", {"keeper": "a:1"}, "keeper: write etcd://HOST:PORT"),
         ("postgresql://a/b", {"keeper": "etcd://a"}, "keeper: write etcd://HOST:PORT"),

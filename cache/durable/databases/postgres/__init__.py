@@ -1,0 +1,1 @@
+"""Durable work in PostgreSQL. Needs psycopg 3, which is an extra."""
