@@ -55,10 +55,14 @@ async def take_turn(
     client = session.running()
     lock = session.locks.setdefault((client, call.entity), asyncio.Lock())
     deadline = None if patience is None else client.loop.time() + patience
-    await _in_time(lock.acquire(), deadline, call)
+    try:
+        async with time_limit_at(deadline):
+            await lock.acquire()
+    except TimeoutError:
+        raise _late(call) from None
     try:
         while True:
-            grant = await _in_time(_begin(client, call), deadline, call)
+            grant = await _begin(client, call, deadline)
             if isinstance(grant, Repeated):
                 return grant.result
             with suppress(TurnLostError):  # Nothing was stored, so the method runs again.
@@ -67,15 +71,10 @@ async def take_turn(
         lock.release()
 
 
-async def _in_time(work: Awaitable[T], deadline: float | None, call: Call) -> T:
-    try:
-        async with time_limit_at(deadline) as limit:
-            return await work
-    except TimeoutError:
-        if not limit.expired():
-            raise
-        text = f"{call.entity} stayed busy, or its database out of reach, for operation_timeout; call it later"
-        raise OperationTimeoutError(text) from None
+def _late(call: Call) -> OperationTimeoutError:
+    return OperationTimeoutError(
+        f"{call.entity} stayed busy, or its database out of reach, for operation_timeout; call it later"
+    )
 
 
 def _identity(call: Call) -> tuple[str, str]:
@@ -83,14 +82,18 @@ def _identity(call: Call) -> tuple[str, str]:
     return receipt_of(call.entity, call.operation), f"{digest_of(call.method, call.arguments):x}"
 
 
-async def _begin(client: Client, call: Call) -> Granted | Repeated:
+async def _begin(client: Client, call: Call, deadline: float | None) -> Granted | Repeated:
+    """Wait for the turn. An outage raises the database's own error, which names its cause."""
     lease = LEASE_SHARE * client.config.operation_timeout
     while True:
         count = client.bell.count
         if grant := await client.call(BeginTurn(call.entity, client.name, lease, *_identity(call))):
             return grant
+        left = PLACE_LEASE if deadline is None else deadline - client.loop.time()
+        if left <= 0:
+            raise _late(call)
         await client.listen()
-        await client.bell.wait(count, PLACE_LEASE / 4)
+        await client.bell.wait(count, min(max(left, 0.001), PLACE_LEASE / 4))
 
 
 async def _turn(

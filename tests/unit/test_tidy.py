@@ -54,6 +54,11 @@ UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
     ("cache.cluster.replication.leads", "cache.cluster.replication.feed"): "a link names its feed",
     ("cache.store.rows", "cache.store.operation"): "rows name the type of the operation that runs",
     ("cache.interface", "cache.namespaces"): "every cache makes namespaces, which are caches",
+    (
+        "cache.cluster.work_link",
+        "cache.durable.databases.raft.board",
+    ): "a member loads jobs on first use",
+    ("cache.cluster.work_link", "cache.durable.databases.raft.leader"): "so does a leader",
     ("cache.backends.host", "cache.ports.roles"): "only a URL with a port loads the ports",
 }
 """Imports that may close a circle, each with its reason."""

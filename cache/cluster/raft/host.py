@@ -113,8 +113,7 @@ class RaftHost:
         self._scope = scope
         self._closed = False
         self._last: tuple[AnyMessage | None, bytes] = None, b""
-        self._logs = logs
-        """The storage of the logs; None keeps them in memory."""
+        self._logs = logs  # None keeps them in memory.
         self.has_disk = logs is not None
         foundings = metrics.counter("raft.foundings")
         self.founder = Founder(config, self.directory, clock, rng, self._accept, foundings)

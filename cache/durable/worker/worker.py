@@ -171,12 +171,16 @@ class Worker:
         while True:
             await asyncio.sleep(min(client.database.pulse_interval or 0.0, config.session_ttl / 4))
             began_at = client.clock.monotonic()
+            # It must notice a cut before the others take it for hung, even without a response.
+            left = heard_at + config.session_ttl - began_at
             try:
-                async with time_limit(min(config.operation_timeout, config.session_ttl)):
+                async with time_limit(
+                    min(config.operation_timeout, left if left > 0 else math.inf)
+                ):
                     await self._check_others()
                 heard_at = began_at
             except (CacheError, TimeoutError) as error:
-                if client.clock.monotonic() - heard_at > config.session_ttl and self._is_busy:
+                if client.clock.monotonic() - heard_at >= config.session_ttl and self._is_busy:
                     logger.warning(
                         "durable.worker_cut_off: its runs continue elsewhere (%s)", error
                     )

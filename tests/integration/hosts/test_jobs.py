@@ -3,16 +3,24 @@
 import asyncio
 import json
 import os
+import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 import cache
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.config.consistent import ConsistentConfig
+from cache.cluster.config.raft import RaftConfig
 from cache.durable import App
+from cache.durable.data.queries import ReadNames
 from tests.integration.durable.shop import Shop
 from tests.integration.waiting import eventually
+from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -62,11 +70,18 @@ def python(*arguments):
     return done.stdout
 
 
-async def until_owners(app, count, within=30):
+async def until(condition):
     async def is_so():
-        return None not in app.owners() and len(set(app.owners())) == count
+        return condition()
 
-    await eventually(is_so, within=within, what=f"{count} owners")
+    await eventually(is_so, within=30, what="the condition")
+
+
+async def until_workers(app, count, within=30):
+    async def is_so():
+        return count == len((await app._session.running().call(ReadNames())).workers)
+
+    await eventually(is_so, within=within, what=f"{count} workers")
 
 
 @pytest.mark.parametrize("kind", ["siblings", "fixed port"])
@@ -85,11 +100,11 @@ async def test_orders_survive_kills_of_workers_and_of_a_member(hosts, start_work
         shop = Shop(tmp_path, urls[1])
         await shop.app.start(worker=False)
         try:
-            await until_owners(shop.app, 4)
+            await until_workers(shop.app, 4)
             runs = [await shop.order.submit(["book", "pen"]) for _ in range(20)]
 
             workers[0].kill()
-            await until_owners(shop.app, 3, within=3)  # Its session would last for 15 s.
+            await until_workers(shop.app, 3, within=10)  # Its session would last for minutes.
             if kind == "siblings":
                 await asyncio.to_thread(three[1].member, three[1].kill_member())
             for run in runs:
@@ -104,6 +119,62 @@ async def test_orders_survive_kills_of_workers_and_of_a_member(hosts, start_work
 
     assert {run.id for run in runs} <= {one["id"] for one in json.loads(listed)["runs"]}
     assert 3 == len(json.loads(groups)["main"]["voters"])
+
+
+@pytest.mark.parametrize("fault", ["absence", "damage"])
+async def test_a_voter_on_disk_gets_the_file_that_it_lacks(tmp_path, caplog, fault):
+    """A voter with a damaged file halts, and returns with an empty folder."""
+    peers = tuple(f"127.0.0.1:{free_port('127.0.0.1')}" for _ in range(3))
+    raft = RaftConfig(snapshot_interval=10, snapshot_trailing=1, election_timeout_max=2)
+    consistent, nodes = ConsistentConfig(raft=raft), {}
+
+    async def start(number):
+        folder = str(tmp_path / str(number))
+        config = ClusterConfig.local(
+            bind=peers[number],
+            peers=peers,
+            name=f"n{number}",
+            data_dir=folder,
+            consistent=consistent,
+        )
+        nodes[number] = Node(config)
+        await nodes[number].start()
+
+    def applied(number):
+        return nodes[number].consistent.info()["main"].applied or 0
+
+    try:
+        await asyncio.gather(*map(start, range(3)))
+        app = App(nodes[0])
+
+        @app.task
+        async def order(text: str) -> None:
+            pass
+
+        await app.start(worker=False)
+        await order.submit("")
+        await until(lambda: list(tmp_path.glob("2/jobs/*/*/*.sqlite")))
+        await nodes[2].abort()
+        for _ in range(30):
+            await order.submit("x" * 20_000)
+        await app.close()
+        if fault == "damage":
+            (file,) = tmp_path.glob("2/jobs/*/*/*.sqlite")
+            file.write_bytes(b"damage" * 1000)
+            await start(2)
+            await until(lambda: "give this member an empty data_dir" in caplog.text)
+            await nodes[2].abort()
+            shutil.rmtree(tmp_path / "2")
+
+        await start(2)
+        await until(lambda: applied(2) > 30)
+    finally:
+        for node in nodes.values():
+            await node.abort()
+
+    (file,) = (tmp_path / "2").glob("jobs/*/*/*")
+    with closing(apsw.Connection(str(file))) as connection:
+        assert 31 == connection.execute("SELECT count(*) FROM jobs_runs").get
 
 
 async def test_an_app_shares_the_member_of_its_cache(host):

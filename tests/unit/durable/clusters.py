@@ -1,4 +1,4 @@
-"""Simulated hosts that keep their jobs in Raft: a node in each worker, or a member and two workers on each."""
+"""Simulated hosts that keep their jobs in Raft: with a node in each worker, or with members."""
 
 import asyncio
 

@@ -315,7 +315,7 @@ async def test_a_burst_of_large_results_on_narrow_links_interrupts_no_work(clust
 
 
 @on_cluster()
-async def test_a_write_without_a_quorum_is_not_acknowledged(cluster, events):
+async def test_a_leader_without_a_quorum_neither_acknowledges_nor_keeps_a_write(cluster, events):
     await cluster.start_all()
     leader = cluster.leader()
     await leader.run(leader.code.hold.options(key="k").submit(b""))
@@ -324,8 +324,11 @@ async def test_a_write_without_a_quorum_is_not_acknowledged(cluster, events):
     await leader.run(database.apply([Cancel("other")], 5))
     cluster.isolate(leader)
 
-    with pytest.raises(IndeterminateError):
+    with pytest.raises((IndeterminateError, NoQuorumError)):
         await leader.run(database.apply([Cancel("k")], 5))
+    cluster.world.network.heal()
+    await leader.run((run := leader.code.hold.run("k")).send("go"))
+    assert 0 == await leader.run(run.result())
 
 
 @on_cluster()

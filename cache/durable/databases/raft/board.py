@@ -17,7 +17,7 @@ from cache.errors import ClosedError
 
 
 class MemberBoard:
-    """The `WorkSource` of the application `name`. Its app runs from the first request until `scope` closes."""
+    """The `WorkSource` of the application `name`. Its app runs from the first request on, in `scope`."""
 
     def __init__(self, link: WorkLink, name: str, scope: Scope) -> None:
         self._app, self._scope = App("local://"), scope
