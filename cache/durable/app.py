@@ -375,6 +375,8 @@ class App:
             try:
                 if self._worker is not None and not client.has_stopped:
                     await self._worker.close()
+                if not client.has_stopped:
+                    await self._session.finish_turns()
             finally:
                 if self._session.client is client:
                     self._discard()

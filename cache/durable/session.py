@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
+from cache.asyncio_cleanup import time_limit
 from cache.durable.client import Client
 from cache.durable.config import AppConfig
 from cache.durable.databases.base import Location
@@ -35,6 +36,14 @@ class Session:
                 " In async code, write `await asyncio.to_thread(jobs.submit, task, …)`"
             )
         return client
+
+    async def finish_turns(self) -> None:
+        """Wait for the calls of entities that have begun, for up to `operation_timeout`."""
+        with suppress(TimeoutError):
+            async with time_limit(self.config.operation_timeout):
+                for lock in list(self.locks.values()):
+                    async with lock:
+                        pass
 
     @asynccontextmanager
     async def visit(self) -> AsyncIterator[Client]:

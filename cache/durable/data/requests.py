@@ -6,7 +6,7 @@ from typing import ClassVar, Final
 
 from cache.durable.data import transitions
 from cache.durable.data.operation import Operation
-from cache.durable.data.rows import Details, Kept, Row, RunState, Why
+from cache.durable.data.rows import Details, Kept, Row, RunState, Why, lane_of
 from cache.durable.data.tables import Tables, encode
 from cache.durable.errors import KeyConflictError, TooLargeError
 from cache.durable.values import digest_of
@@ -92,7 +92,7 @@ class Send(Operation[bool], frozen=True):
         return True
 
     def _check_size(self, tables: Tables, run: Row) -> None:
-        statement = "SELECT sum(length(value) + 50) FROM jobs_mail WHERE run = ?"
+        statement = "SELECT sum(length(value) + 16) FROM jobs_mail WHERE run = ?"
         if int(tables.read(statement, (run.seq,))[0][0] or 0) + len(self.value) > self.bytes_max:
             raise TooLargeError(
                 f"the unread signals of run {run.id} would exceed run_bytes_max={self.bytes_max:,}; send"
@@ -141,16 +141,23 @@ class Retry(Operation[bool], frozen=True):
 
 
 class Purge(Operation[bool], frozen=True):
-    """Remove a run now; return False if it is unfinished, or has yet to clean up."""
+    """Remove a run now; return False if it is unfinished, or a worker will yet clean up after it."""
 
     id: str
 
     def apply(self, tables: Tables) -> bool:
         """See `Operation.apply`."""
-        if (run := tables.known(self.id)).kept == Kept.ALWAYS:
+        if (run := tables.known(self.id)).kept == Kept.ALWAYS and not _lacks_code(tables, run):
             return False
         transitions.remove(tables, run)
         return True
+
+
+def _lacks_code(tables: Tables, run: Row) -> bool:
+    """Return whether there are workers, and none has the code for the clean-up of a cancelled run."""
+    lane, workers = lane_of(run.lane), tables.workers()
+    fit = [name for name, offer in workers.items() if offer.terms(lane) and name not in lane.unfit]
+    return run.details.is_cancelled and run.worker is None and bool(workers) and not fit
 
 
 class Once(Operation[bool], frozen=True):

@@ -172,8 +172,22 @@ def reopen(tables: Tables, run: Row) -> None:
         ]
     else:
         places = steps_to_repeat(steps, "")
-    for place in places:
-        tables.put_step(run.seq, place, None)
+    for place, record in reopened(steps, places).items():
+        tables.put_step(run.seq, place, record)
+
+
+def reopened(steps: Mapping[str, StepRecord], places: list[str]) -> dict[str, StepRecord | None]:
+    """Return the new records of steps to repeat. One with inner steps stays open, so that they remain its."""
+    parents = {place.rpartition("/")[0] for place in steps.keys() - places}
+    for place in sorted(places, key=len, reverse=True):
+        if place in parents:
+            parents.add(place.rpartition("/")[0])
+    return {
+        place: StepRecord(steps[place].kind, steps[place].name, steps[place].digest)
+        if place in parents
+        else None
+        for place in places
+    }
 
 
 def steps_to_repeat(steps: Mapping[str, StepRecord], prefix: str) -> list[str]:

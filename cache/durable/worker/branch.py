@@ -14,7 +14,7 @@ from xxhash import xxh3_128_hexdigest
 
 from cache.durable.catalog import TaskSpec, backoff
 from cache.durable.data.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
-from cache.durable.data.transitions import steps_to_repeat
+from cache.durable.data.transitions import reopened, steps_to_repeat
 from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless, Turn, turn_error
 from cache.durable.values import PACKAGE, Failure, digest_of, message_of, outage_behind
@@ -336,7 +336,6 @@ class Branch(Frame):
 
     async def _hold(self) -> NoReturn:
         """Wait for a cancellation, because a mere replay gives no step an outcome."""
-        self.execution.limit_replay()
         await self.execution.wait(Wait(Why.QUEUE), asyncio.Event().wait)
         raise AssertionError("nothing sets the event")
 
@@ -375,8 +374,9 @@ class Branch(Frame):
             record.attempts = step.attempts(outcome)
             pause = backoff(spec.backoff, record.failures, execution.client.rng)
             record.until = clock.wall() + max(pause, outcome.retry_after)
-            for place in steps_to_repeat(execution.steps.below(step.place), f"{step.place}/"):
-                execution.save(place, None)
+            inner = execution.steps.below(step.place)
+            for place, kept in reopened(inner, steps_to_repeat(inner, f"{step.place}/")).items():
+                execution.save(place, kept)
             await step.commit()
 
     async def _attempt(self, spec: TaskSpec, arguments: bytes, step: Step) -> bytes | Failure:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -41,6 +42,8 @@ async def attempt_task(
     except (TimeoutError, asyncio.CancelledError) as error:
         if spec.timeout is None or not limit.expired():
             raise
+        if isinstance(error, asyncio.CancelledError) and sys.version_info >= (3, 13):
+            raise  # A timeout around the call has expired too.
         # Before Python 3.13, a failed `TaskGroup` leaves a cancellation counted, which `limit` takes for
         # a new one. The callers detect their own cancellations, as they do if a body catches one.
         raise spec.timeout_error() from error

@@ -177,6 +177,8 @@ class Execution:
         self._task = asyncio.current_task()
         try:
             self.check()
+            if self.is_cancelled:
+                self._limit_replay()
             outcome = await body()
         except asyncio.CancelledError:
             outcome = b"" if self.is_cleanup else Failure.of(self.spec.cancelled_error())
@@ -211,10 +213,15 @@ class Execution:
             else:  # In the middle of a replay, the body would not yet know the steps that it has to undo.
                 self.halt(Evicted(0.0))
 
-    def limit_replay(self) -> None:
-        """Cancel the replay of a cancelled run in time, even if a branch waits for something else."""
-        if self.mode is Mode.REPLAY and self.is_cancelled and self._timer is None:
-            self._timer = self.client.loop.call_later(self.config.cleanup_timeout, self._cancel)
+    def _limit_replay(self) -> None:
+        self._timer = self.client.loop.call_later(self.config.cleanup_timeout, self._end_replay)
+
+    def _end_replay(self) -> None:
+        """Cancel a replay whose branches wait for something else than steps, perhaps for each other."""
+        if self.is_replaying and not self.waits:
+            self._limit_replay()
+        else:
+            self._cancel()
 
     def _cancel(self) -> None:
         """Raise `CancelledError` in the body. It may make further steps to clean up."""
@@ -290,8 +297,6 @@ class Execution:
     def note_replay(self) -> None:
         """Count a step that matches its record."""
         self._replayed_count += 1
-        if self.mode is Mode.REPLAY and not self.is_replaying:
-            self.limit_replay()
 
     def note_failure(self, next_place: str, failure: Failure) -> None:
         """Note that a branch has raised, where it would have made the step at `next_place`."""
@@ -331,6 +336,8 @@ class Execution:
 
         After a `CancelledError`, the execution may still be parked. Call `resume` before further work.
         """
+        if self.steps.unsaved and self.mode is not Mode.REPLAY:
+            self.client.insist(self._saving())
         self.waits[wait] = None
         self.add_active(-1)
         try:

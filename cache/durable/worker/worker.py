@@ -37,8 +37,8 @@ COURTESY: Final = 0.025
 SWEEP_INTERVAL: Final = 5.0
 """Seconds between two looks at the size of the history, while runs end."""
 
-CLOCK_INTERVAL: Final = 3600.0
-"""Seconds after which a wait for a due time reads the wall clock again, because that may have been set."""
+CLOCK_INTERVAL: Final = 60.0
+"""Seconds after which a worker with schedules reads the wall clock again, because that may have been set."""
 
 
 class Worker:
@@ -54,7 +54,9 @@ class Worker:
         self.workers: dict[str, Offer] = {}
         """All workers, as this one last saw them."""
         self._has_joined = asyncio.Event()
-        self._is_leaving = False
+        self._is_closing = False
+        self._has_left = asyncio.Event()
+        """Set when it claims nothing more."""
         self._loops: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
@@ -70,10 +72,14 @@ class Worker:
     async def close(self) -> None:
         """Let the runs finish within `leave_timeout`, and give the others back."""
         client, runner, config = self._client, self.runner, self._config
-        self._is_leaving = True
-        client.insist(Drain(client.name))
-        self._singletons.stop()
+        self._is_closing = True
+        client.bell.ring()
         try:
+            if self._has_joined.is_set():  # A script's last submit gets its start.
+                await _within(JOIN_WAIT, self._has_left.wait)
+            self._has_left.set()
+            client.insist(Drain(client.name))
+            self._singletons.stop()
             await _within(config.leave_timeout, self._until_idle)
         finally:
             for loop in self._loops:
@@ -99,7 +105,7 @@ class Worker:
     async def _work(self) -> None:
         """Work under one name. If the others take that for dead, begin again under the next."""
         await self._client.listen()
-        while not self._is_leaving:
+        while not self._is_closing:
             try:
                 await self._join()
                 await self._claim_all()
@@ -135,17 +141,22 @@ class Worker:
         client, greedy_at = self._client, math.inf
         while True:
             count, doubts, now = client.bell.count, client.doubts, client.clock.monotonic()
-            room = None if self._is_leaving else self.runner.room()
+            room, is_last = (
+                None if self._has_left.is_set() else self.runner.room(),
+                self._is_closing,
+            )
             found = await client.insist(
                 Look(client.name, room, self._peers.silent(), now >= greedy_at)
             )
             await self._take(found)
+            if is_last:
+                self._has_left.set()
             if client.doubts != doubts:
                 await self._reconcile()
             now = client.clock.monotonic()
             greedy_at = min(greedy_at, now + COURTESY) if found.has_left_some else math.inf
             if not (found.runs or found.schedules or client.doubts != doubts):
-                pause = min(found.pause, CLOCK_INTERVAL) if found.pause < math.inf else math.inf
+                pause = min(found.pause, CLOCK_INTERVAL) if self._catalog.schedules else found.pause
                 await client.bell.wait(
                     count, max(0.001, min(pause, greedy_at - now, client.poll_interval))
                 )

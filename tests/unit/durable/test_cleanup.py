@@ -3,14 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 
 import pytest
 
-from cache.durable import App, AppConfig, Entity, Task, call_id, gather, now, signal, sleep
-from cache.durable.locations import InMemory
-from cache.durable.store import ShardWrite
-from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
+from cache.durable import (
+    App,
+    AppConfig,
+    Entity,
+    RunCancelledError,
+    call_id,
+    gather,
+    now,
+    signal,
+    sleep,
+)
+from cache.errors import StorageFullError
+from tests.unit.durable.worlds import (
+    busy_thread,
+    crash,
+    deploy,
+    elapsed,
+    outage,
+    simulate,
+    simulate_crashes,
+    wait,
+)
 
 
 class Account(Entity):
@@ -79,16 +96,10 @@ def test_a_cancellation_in_a_replayed_wait_does_not_repeat_the_step_behind_it(
         finally:
             await (gather(do()) if is_in_gather else do())
 
-    async def fail(writes: Sequence[ShardWrite]) -> None:
-        raise OSError("the disk is full")
-
     async def scenario() -> None:
         run = await flow.submit()
         await wait(1)
-        assert isinstance(app._location, InMemory)
-        with pytest.MonkeyPatch.context() as patch:
-            if is_full:
-                patch.setattr(app._location.store, "write", fail)
+        with outage(app, 9 * is_full, StorageFullError()):
             await wait(3)
         await crash(app)
         await wait(1)
@@ -136,9 +147,9 @@ def test_a_clean_up_that_differs_in_a_replay_does_not_reuse_a_call_id() -> None:
 
 
 @pytest.mark.parametrize("delay", [1, 100], ids=["changed", "waiting"])
-@pytest.mark.parametrize(("seconds", "expected"), [(30, ["take", "undo"]), (90, ["take"])])
-def test_a_clean_up_waits_for_matching_code_while_its_run_is_remembered(
-    delay: int, seconds: int, expected: list[str]
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_a_clean_up_waits_for_matching_code_unless_it_is_purged(
+    delay: int, is_purged: bool
 ) -> None:
     config, calls = AppConfig(crashes_max=1), list[str]()
     old, new = App("local://", config), App("local://", config)
@@ -164,53 +175,14 @@ def test_a_clean_up_waits_for_matching_code_while_its_run_is_remembered(
         await deploy(new, old)
         await wait(1)
         await old.run(run.id).cancel()
-        await wait(seconds)
+        await wait(30 * 86_400)
+        assert not is_purged or 1 == await old.runs(state="cancelled").purge()
         await deploy(old, new)
         await wait(1)
 
     simulate(new, scenario)
 
-    assert expected == calls
-
-
-def test_older_code_attempts_the_clean_up_of_a_run_that_waited_as_changed() -> None:
-    calls = list[str]()
-
-    def release(version: int, argument: str) -> App:
-        app = App("local://")
-
-        @app.task(name="do")
-        async def do(name: str) -> None:
-            calls.append(name)
-
-        @app.task(name="flow", version=version)
-        async def flow() -> None:
-            await do(argument)
-            try:
-                await sleep(2)
-            finally:
-                await do("undo")
-
-        flows.append(flow)
-        return app
-
-    flows = list[Task[[], None]]()
-    first, faulty, older = release(2, "take"), release(2, "other"), release(1, "take")
-
-    async def scenario() -> None:
-        run = await flows[0].submit()
-        await wait(1)
-        await deploy(first, faulty)
-        await wait(2)
-        assert "changed" == (await faulty.run(run.id).status()).state
-        await deploy(faulty, older)
-        await older.run(run.id).cancel()
-        await wait(older.config.keep_finished + 1)
-        await deploy(older, first)
-
-    simulate(first, scenario)
-
-    assert ["take", "undo"] == calls
+    assert ["take", *["undo"] * (not is_purged)] == calls
 
 
 def test_a_clean_up_makes_no_step_before_the_cancellation_is_stored() -> None:
@@ -229,17 +201,11 @@ def test_a_clean_up_makes_no_step_before_the_cancellation_is_stored() -> None:
             await do("refund")
             raise
 
-    async def fail(writes: Sequence[ShardWrite]) -> None:
-        raise OSError("the disk is full")
-
     async def scenario() -> None:
         run = await flow.submit()
         await wait(1)
-        assert isinstance(app._location, InMemory)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(app._location.store, "write", fail)
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(run.cancel(), 3)
+        with outage(app, 3, StorageFullError()), pytest.raises(StorageFullError):
+            await run.cancel()
         await crash(app)
         await run.result()
 
@@ -248,10 +214,7 @@ def test_a_clean_up_makes_no_step_before_the_cancellation_is_stored() -> None:
     assert ["ship", "ship"] == calls
 
 
-@pytest.mark.parametrize(("held", "expected"), [(100, [("release", 101)]), (5000, [])])
-def test_the_replay_of_a_cancelled_run_waits_for_a_lock_for_up_to_an_hour(
-    held: int, expected: list[tuple[str, int]], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_replay_of_a_cancelled_run_waits_for_a_lock() -> None:
     app, lock, calls = App("local://"), asyncio.Lock(), list[tuple[str, int]]()
 
     @app.task
@@ -271,16 +234,15 @@ def test_the_replay_of_a_cancelled_run_waits_for_a_lock_for_up_to_an_hour(
     async def scenario() -> None:
         run = await flow.submit()
         await wait(1)
-        await crash(app)
         async with lock:
+            await crash(app)
             await run.cancel()
-            await wait(held)
+            await wait(5000)
         await wait(60)
 
     simulate(app, scenario)
 
-    assert expected == calls[1:]
-    assert (not expected) == ("durable.cleanup_incomplete" in caplog.text)
+    assert [("release", 5001)] == calls[1:]
 
 
 @pytest.mark.parametrize(("second_time", "is_complete"), [(1, True), (20, False)])
@@ -307,7 +269,7 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_time_of_a_clean_up(
         run = await flow.submit()
         await wait(1)
         # A simulated thread takes no time, so this stands in for a busy one.
-        async with app._caller.running()._workplace.threads._free_threads:
+        async with busy_thread(app):
             await run.cancel()
             await wait(100)
         await wait(60)
@@ -315,7 +277,7 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_time_of_a_clean_up(
     simulate(app, scenario)
 
     assert ["refund", *["end"] * is_complete] == calls
-    assert is_complete == ("durable.cleanup_incomplete" not in caplog.text)
+    assert is_complete == ("durable.cleanup_failed" not in caplog.text)
 
 
 def test_a_timeout_inside_a_clean_up_makes_no_steps() -> None:
@@ -385,10 +347,10 @@ def test_the_timeout_of_a_cancelled_step_does_not_interrupt_its_clean_up() -> No
 
 
 @pytest.mark.parametrize("has_moved", [False, True])
-@pytest.mark.parametrize("outage", [8, 15, 59])
+@pytest.mark.parametrize("seconds", [8, 15, 59])
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_clean_up_waits_for_a_store_that_is_full_or_slow(
-    has_moved: bool, outage: int, is_full: bool, caplog: pytest.LogCaptureFixture
+    has_moved: bool, seconds: int, is_full: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The clean-up then has its whole time, and still ends if it hangs."""
     app, calls = App("local://"), list[str]()
@@ -413,26 +375,14 @@ def test_a_clean_up_waits_for_a_store_that_is_full_or_slow(
         await wait(1)
         if has_moved:
             await crash(app)
-        assert isinstance(app._location, InMemory)
-        write, ends_at = app._location.store.write, elapsed() + outage
-
-        async def write_later(writes: Sequence[ShardWrite]) -> None:
-            if (left := ends_at - elapsed()) > 0:
-                if is_full:
-                    raise OSError("the disk is full")
-                await wait(left)
-            await write(writes)
-
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(app._location.store, "write", write_later)
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(run.cancel(), 3)
+        await run.cancel()
+        with outage(app, seconds, StorageFullError() if is_full else None):
             await wait(100)
 
     simulate(app, scenario)
 
     assert ["refund"] == calls
-    assert "it took longer than cleanup_timeout" in caplog.text
+    assert "it ran on for cleanup_timeout" in caplog.text
 
 
 @pytest.mark.parametrize("place", ["run", "step"])
@@ -466,8 +416,13 @@ def test_a_replay_does_not_call_a_task_that_a_deploy_has_made_blocking(
     async def scenario() -> None:
         run = await (later if place == "run" else old_flow).submit()
         await wait(1)
-        await deploy(old, new)
-        await (new.check() if cause == "check" else new.run(run.id).cancel())
+        await old.close()
+        new._session.location = old._session.location
+        if cause == "check":
+            await new.check()
+        else:
+            assert 1 == await new.runs(key=run.id).cancel()
+            await new.start()
         await wait(1)
         await new.close()
 
@@ -493,7 +448,7 @@ def test_a_process_that_is_no_worker_keeps_the_run_that_it_has_cancelled() -> No
         run = await order.submit()
         await wait(1)
         await app.close()
-        script._location = app._location
+        script._session.location = app._session.location
         await script.start(worker=False)
         await script.run(run.id).cancel()
         await wait(2 * app.config.keep_finished)
@@ -504,13 +459,14 @@ def test_a_process_that_is_no_worker_keeps_the_run_that_it_has_cancelled() -> No
     assert [simulate(app, scenario)] == undone
 
 
-def test_a_clean_up_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """The status of a cancelled run does not show the error."""
-    app = App("local://")
+def test_a_clean_up_keeps_its_retries_and_can_be_retried_when_it_fails(caplog):
+    app, attempts = App("local://"), []
 
-    @app.task(retries=0)
+    @app.task(retries=2, backoff=30)
     async def refund() -> None:
-        raise OSError("the bank is down")
+        attempts.append(call_id())
+        if len(attempts) < 5:
+            raise OSError("the bank is down")
 
     @app.task
     async def order() -> None:
@@ -519,14 +475,23 @@ def test_a_clean_up_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> No
         finally:
             await refund()
 
-    async def scenario() -> None:
+    async def scenario():
         run = await order.options(key="o").submit()
         await wait(1)
         await run.cancel()
-        await wait(1)
+        await wait(60)
+        assert (await run.status()).is_cleaning_up
+        await wait(600)
+        (failed,) = await app.runs(state="failed").list()
+        assert "its clean-up failed: OSError: the bank is down" == failed.error
+        with pytest.raises(RunCancelledError):
+            await run.result()
+        assert await run.retry()
+        await wait(600)
+        return await run.status()
 
-    simulate(app, scenario)
+    status = simulate(app, scenario)
 
-    first, *_, last = caplog.messages[-1].splitlines()
-    assert "durable.cleanup_incomplete run=o task=order: it failed" == first
-    assert "OSError: the bank is down" == last
+    assert ("cancelled", None, False) == (status.state, status.error, status.is_cleaning_up)
+    assert ["o/1000001"] * 5 == attempts
+    assert "durable.cleanup_failed run=o task=order" in caplog.text

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
-from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
 import pydantic
@@ -22,17 +21,14 @@ from cache.durable import (
     restart,
     task,
 )
-from cache.durable.store import MemoryStore, ShardWrite
 from cache.durable.values import Codec, UnknownFields
-from cache.errors import CodecError, ConfigError
+from cache.errors import CodecError, ConfigError, ConnectionLostError
 from tests.unit.durable.worlds import (
-    Host,
     crash,
     deploy,
     elapsed,
     simulate,
     simulate_crashes,
-    simulate_host,
     wait,
 )
 
@@ -148,7 +144,7 @@ def test_a_failed_turn_changes_nothing(call: Any, error: type[Exception], text: 
 
 
 def test_a_key_applies_a_call_once_for_a_day() -> None:
-    app = App("local://")
+    app = App("local://", AppConfig(keep_keyed=86_400))
     counters = app.entity(Counter)
     keyed = counters.options(key="request-9")
 
@@ -425,43 +421,6 @@ def test_a_kept_field_does_not_undo_a_change_through_a_validator() -> None:
     assert 2 == codec.decode(codec.update(stored, value, unknown, "change", 100)).amount
 
 
-@pytest.mark.parametrize(("stored", "arguments"), [(None, ["a"]), ("a", [])])
-def test_a_call_waits_for_an_owner_whose_code_fits_its_arguments_and_the_state(
-    stored: str | None, arguments: list[str], tmp_path: Path
-) -> None:
-    class Old(Entity):
-        last: Change | None = None
-
-        async def put(self) -> None: ...
-
-    class New(Entity):
-        last: str | None = None
-
-        async def put(self, text: str | None = None) -> str | None:
-            before, self.last = self.last, text
-            return before
-
-    class Release:
-        def __init__(self) -> None:
-            self.app = App("local://")
-            self.entity = self.app.entity(kinds.pop(0))["a"]
-
-    async def scenario(host: Host[Release]) -> object:
-        caller = await host.start(worker=False)
-        await caller.run(caller.code.entity.put(stored))
-        old = await host.start()
-        await wait(1)
-        call = asyncio.ensure_future(caller.run(caller.code.entity.put(*arguments)))
-        await wait(1)
-        await old.close()
-        return await call
-
-    Old.__name__ = "New"
-    kinds: list[Any] = [New, Old]
-
-    assert stored == simulate_host(tmp_path, Release, scenario)
-
-
 def test_a_new_field_is_stored_even_if_it_has_its_default() -> None:
     codec, value = Codec(SignedChange), SignedChange(1)
     before = Codec(Change).encode(Change(1), "change", 100)
@@ -550,7 +509,7 @@ def test_a_turn_that_raises_no_ordinary_exception_fails_its_call(kind: type[Base
     assert 1 == simulate(app, scenario)
 
 
-def test_a_turn_that_only_submits_takes_effect_once_in_a_crash(
+def test_a_turn_that_only_submits_takes_effect_once_if_its_reply_is_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     app, numbers = App("local://"), iter(range(1000))
@@ -566,15 +525,17 @@ def test_a_turn_that_only_submits_takes_effect_once_in_a_crash(
 
     async def scenario() -> object:
         await bell.press()  # The first turn also stores the initial state.
-        write = MemoryStore.write
+        database = app._session.client.database
+        apply = database.apply
 
-        async def write_and_crash(store: MemoryStore, writes: Sequence[ShardWrite]) -> None:
-            await write(store, writes)
-            monkeypatch.undo()
-            store.renew()
-            raise OSError("the confirmation is lost")
+        async def lose_reply(operations, timeout):
+            outcomes = await apply(operations, timeout)
+            if any(one.adds_work for one in operations):
+                monkeypatch.undo()
+                raise ConnectionLostError("the reply is lost")
+            return outcomes
 
-        monkeypatch.setattr(MemoryStore, "write", write_and_crash)
+        monkeypatch.setattr(database, "apply", lose_reply)
         await bell.press()
         return (await app.report()).counts()
 

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
 
-from cache.durable import App, Tick, sleep, token
-from cache.durable.catalog import Schedule
-from cache.durable.store import MemoryStore, ShardWrite
+from cache.durable import App, Tick, now, sleep, token
+from cache.durable.cron import Schedule
 from cache.errors import ConfigError
-from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import (
+    crash,
+    deploy,
+    elapsed,
+    simulate,
+    simulate_crashes,
+    wait,
+)
 
 HOUR = 3600
 
@@ -70,7 +75,7 @@ def test_a_leap_of_the_clock_leads_to_the_latest_tick_without_counting_all_other
     when: str, at: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A host without a hardware clock boots in 1970 (APScheduler #35)."""
-    monkeypatch.setattr("cache.durable.owner.schedules.MISSED_MAX", 5)
+    monkeypatch.setattr("cache.durable.worker.duties.MISSED_MAX", 5)
     app, ticks = App("local://"), list[tuple[str, int]]()
 
     @app.cron(when, tz="Europe/Berlin")
@@ -78,7 +83,7 @@ def test_a_leap_of_the_clock_leads_to_the_latest_tick_without_counting_all_other
         ticks.append((f"{tick.at:%Y-%m-%d %T}", tick.missed))
 
     async def scenario() -> None:
-        clock: Any = app._caller.running().clock
+        clock: Any = app._session.client.clock
         clock.skew = 48 * 365.25 * 24 * HOUR
         await wait(65)
 
@@ -145,7 +150,7 @@ def test_a_skipped_or_repeated_local_time_ticks_once(day: datetime, when: str) -
     )
 
     async def scenario() -> None:
-        clock: Any = app._caller.running().clock
+        clock: Any = app._session.client.clock
         clock.skew = day.timestamp() - clock.wall()
         await wait(120)
         ticks.clear()
@@ -205,7 +210,9 @@ def test_a_singleton_restarts_with_a_growing_pause_and_a_rising_token() -> None:
         return status.name, status.error
 
     assert ("consume", "OSError: down") == simulate(app, scenario)
-    assert [(0, 1), (1, 1), (3, 1), (10, 2)] == [(int(at), number) for at, number in starts]
+    instants, tokens = zip(*starts, strict=True)
+    assert [0, 1, 3, 10] == [int(at) for at in instants]
+    assert tokens[0] == tokens[2] < tokens[3]
 
 
 def test_a_singleton_restarts_after_its_own_asyncio_task_was_cancelled() -> None:
@@ -255,27 +262,6 @@ def test_a_singleton_runs_on_a_loop_with_eager_tasks() -> None:
             await started.wait()
 
     asyncio.run(scenario())
-
-
-def test_a_singleton_starts_only_after_a_write_has_confirmed_its_token(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    app, events, write = App("local://"), list[str](), MemoryStore.write
-
-    async def slow_write(store: MemoryStore, writes: Sequence[ShardWrite]) -> None:
-        await wait(1)
-        await write(store, writes)
-        events.append("written")
-
-    @app.singleton
-    async def feed() -> None:
-        events.append("started")
-        await wait(HOUR)
-
-    monkeypatch.setattr(MemoryStore, "write", slow_write)
-    simulate(app, lambda: wait(5))
-
-    assert ["written", "started"] == events[:2]
 
 
 def test_a_changed_schedule_waits_for_the_last_tick_of_the_old_one() -> None:
@@ -341,3 +327,72 @@ def test_a_range_of_weekdays_that_wraps_is_refused_with_the_remedy() -> None:
         App("local://").cron("0 3 * * mon-sun")
 
     App("local://").cron("0 3 * * fri-sat,sun")
+
+
+def test_a_schedule_is_added_paused_and_removed_at_run_time():
+    app, calls = App("local://"), []
+
+    @app.task
+    async def digest(user: str) -> None:
+        calls.append((user, round(elapsed() / HOUR)))
+
+    async def scenario():
+        await app.schedules.add("ada", "13 * * * *", digest, ["ada"])
+        await app.schedules.add("bob", "13 * * * *", digest, kwargs={"user": "bob"})
+        await wait(1.5 * HOUR)
+        assert await app.schedules.pause("ada")
+        assert await app.schedules.remove("bob")
+        await crash(app)
+        await wait(2 * HOUR)
+        (paused,) = await app.schedules.list()
+        assert (True, None, "done") == (paused.is_paused, paused.next, paused.last.state)
+        assert await app.schedules.resume("ada")
+        await wait(HOUR)
+        return await app.schedules.pause("nobody")
+
+    assert not simulate(app, scenario)
+    assert [("ada", 1), ("ada", 4), ("bob", 1)] == sorted(calls)
+
+
+def test_a_declared_schedule_stays_paused_after_a_restart_and_cannot_be_removed():
+    app, ticks = App("local://"), []
+    app.cron("@hourly", name="report")(lambda tick: ticks.append(tick))  # noqa: PLW0108
+
+    async def scenario():
+        await app.schedules.pause("report")
+        await deploy(app, app)
+        await wait(3 * HOUR)
+        with pytest.raises(ConfigError, match="pause it, or change the code"):
+            await app.schedules.remove("report")
+
+    simulate(app, scenario)
+
+    assert [] == ticks
+
+
+@pytest.mark.parametrize(
+    "when", ["*/90 * * * *", "*/300 * * * * *", "0 */36 * * *", "0 0 1 1-12/13 *"]
+)
+def test_a_step_beyond_its_field_is_refused(when):
+    with pytest.raises(ConfigError, match="counts within the field"):
+        App("local://").cron(when)
+
+
+def test_a_run_and_a_sleep_end_at_a_local_time_after_a_change_of_clocks():
+    app, times = App("local://"), []
+    when = datetime(2024, 4, 1, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    @app.task
+    async def remind() -> None:
+        times.append(await now())
+        await sleep(when.replace(month=11))
+        times.append(await now())
+
+    async def scenario():
+        with pytest.raises(ConfigError, match="has no time zone"):
+            remind.options(delay=when.replace(tzinfo=None))
+        await (await remind.options(delay=when).submit()).result()
+
+    simulate(app, scenario)
+
+    assert [7, 8] == [round(one.hour + one.minute / 60) for one in times]

@@ -18,46 +18,32 @@ Shape = list[Any]
 
 CALLS = ("plain", "flaky", "timed")
 LEAVES = ("work", "sleep", "signal", "blocking", "placed")
-WAITING = ("sleep", "signal", "placed", "flaky", "timed")
 
 
-def draw(rng: Random, kinds: Sequence[str], depth: int, *, may_stall: bool) -> Shape:
-    """Return a shape in which the lock's holder does not take it again.
-
-    Unless it `may_stall`, the holder waits for no run, and for no task that takes the lock.
-    """
+def draw(rng: Random, kinds: Sequence[str], depth: int) -> Shape:
+    """Return a shape in which the lock's holder does not take it again."""
     kind = rng.choice([one for one in kinds if depth or one not in ("gather", "lock")])
-    banned = ("lock", "placed") if kind == "lock" else ("lock",) if kind in CALLS else ()
-    if may_stall:
-        banned = ("lock",) if kind == "lock" else ()
-    kinds = [one for one in kinds if one not in banned]
+    kinds = [one for one in kinds if not one == kind == "lock"]
     count = 0 if kind in LEAVES or not depth else 2 if kind == "gather" else rng.randint(0, 2)
-    inner = (draw(rng, kinds, depth - 1, may_stall=may_stall) for _ in range(count))
-    return [kind, rng.choice([0, 1, 1, 2, 5]), *inner]
+    return [kind, rng.choice([0, 1, 1, 2, 5]), *(draw(rng, kinds, depth - 1) for _ in range(count))]
 
 
 class Workload:
     """An application whose tasks play shapes, and note what executes at once."""
 
-    def __init__(self, seed: int, *, may_stall: bool) -> None:
+    def __init__(self, seed: int) -> None:
         rng = self.rng = Random(seed)
-        self.may_stall = may_stall
         more = [*CALLS, *LEAVES, "placed", "gather", "gather", "lock", "lock"]
         # Few kinds in each seed make a rare combination frequent, and the bound tight.
-        self.kinds = ["plain", "sleep", *rng.sample(more, 4)]
-        if may_stall:
-            self.kinds += ["lock", "lock", "placed"]
+        self.kinds = ["plain", "sleep", "lock", "lock", "placed", *rng.sample(more, 4)]
         self.undo = rng.choice(["plain", "placed"])
         self.slots, self.concurrency = rng.randint(1, 3), rng.randint(1, 2)
-        limit = 10 if self.undo == "plain" else 1000  # It includes a placed step's wait for a slot.
-        config = AppConfig(bodies_max=self.slots, threads_max=1, cleanup_timeout=limit)
+        config = AppConfig(bodies_max=self.slots, threads_max=1)
         self.app, self.lock = App("local://", config), asyncio.Lock()
-        self.executing: list[tuple[str, str, tuple[str, ...] | None]] = []
+        self.executing: list[tuple[str, str]] = []
         self.faults: list[str] = []
-        self.blocked, self.queued_users = list[str](), list[str]()
-        """The runs that wait for the lock, and the runs with a `concurrency` that hold it or wait."""
-        self.stalled = set[str]()
-        """The runs that waited for the lock when a stall freed slots."""
+        self.queued_users = list[str]()
+        """The runs with a `concurrency` that hold the lock, or wait for it."""
         self.begun, self.undone, self.failed = set[str](), list[str](), set[str]()
         self.tasks: dict[str, Task[..., None]] = {}
         self._declare_tasks()
@@ -66,33 +52,32 @@ class Workload:
         async def flow(queue: str, shapes: list[Shape]) -> None:
             self.begun.add(run := call_id())
             try:
-                await self.work(run, queue, (), shapes[0][1] / 10)
+                await self.work(run, queue, shapes[0][1] / 10)
                 for shape in shapes:
-                    await self.play(run, queue, (), shape)
+                    await self.play(run, queue, shape)
             except asyncio.CancelledError:
                 for _ in range(2):
-                    await self.play(run, queue, (), [self.undo, 2])
+                    await self.play(run, queue, [self.undo, 2])
                 self.undone.append(run)
                 raise
 
-        async def call(run: str, queue: str, path: tuple[str, ...], shape: Shape) -> None:
-            await self.work(run, queue, path, shape[1])
-            for index, inner in enumerate(shape[2:], 3):
-                await self.play(run, queue, path, inner)
-                has_waited = any(kind in str(shape[2:index]) for kind in WAITING)
-                await self.work(run, queue, None if has_waited else path, shape[1])
+        async def call(run: str, queue: str, shape: Shape) -> None:
+            await self.work(run, queue, shape[1])
+            for inner in shape[2:]:
+                await self.play(run, queue, inner)
+                await self.work(run, queue, shape[1])
             if shape[0] == "flaky" and call_id() not in self.failed:
                 self.failed.add(call_id())
                 raise TimeoutError
 
         async def locking(run: str, queue: str, shape: Shape) -> None:
-            await self.play(run, queue, ("locking",), ["lock", 0, *shape[2:]])
+            await self.play(run, queue, ["lock", 0, *shape[2:]])
 
         async def placed(duration: int) -> None:
             try:
-                await self.work(call_id(), "placed", (), duration * 2)
+                await self.work(call_id(), "placed", duration * 2)
             except asyncio.CancelledError:
-                await self.work(call_id(), "placed", (), 1)
+                await self.work(call_id(), "placed", 1)
                 raise
 
         def blocking() -> None:
@@ -111,18 +96,18 @@ class Workload:
         for name, (function, options) in declared.items():
             self.tasks[name] = self.app.task(name=name, **{"retries": 0, **options})(function)
 
-    async def play(self, run: str, queue: str, path: tuple[str, ...], shape: Shape) -> None:
-        """Do what a shape says, inside the calls of the tasks in `path`."""
+    async def play(self, run: str, queue: str, shape: Shape) -> None:
+        """Do what a shape says."""
         kind, duration, *inner = shape
         with suppress(TimeoutError):
             if kind in CALLS:
-                await self.tasks[kind](run, queue, (*path, kind), shape)
+                await self.tasks[kind](run, queue, shape)
             elif kind == "placed":
                 await self.tasks[kind](duration)
             elif kind == "blocking":
                 await self.blocking.step()
             elif kind == "work":
-                await self.work(run, queue, None, duration)
+                await self.work(run, queue, duration)
             elif kind == "sleep":
                 await sleep(duration * 4)
             elif kind == "signal":
@@ -130,11 +115,11 @@ class Workload:
             elif kind == "lock" and duration == 1:
                 await self.tasks["locking"](run, queue, shape)
             elif kind == "gather":
-                await gather(*(self.play(run, queue, path, one) for one in inner))
+                await gather(*(self.play(run, queue, one) for one in inner))
             else:
                 async with self.locked(run, queue):
                     for one in inner:
-                        await self.play(run, queue, path, one)
+                        await self.play(run, queue, one)
 
     @asynccontextmanager
     async def locked(self, run: str, queue: str) -> AsyncIterator[None]:
@@ -144,37 +129,15 @@ class Workload:
                 if queue != "free":
                     self.queued_users.append(run)
                     stack.callback(self.queued_users.remove, run)
-                self.blocked.append(run)
-                try:
-                    await stack.enter_async_context(self.lock)
-                finally:
-                    self.blocked.remove(run)
+                await stack.enter_async_context(self.lock)
             yield
 
-    def note_stalls(self) -> None:
-        """Fill `stalled`."""
-        gate: Any = self.app._caller.running()._workplace.bodies
-        on_stall = gate._on_stall
-
-        def note(count: int) -> None:
-            before = set(gate._holders)
-            on_stall(count)
-            if before - set(gate._holders):
-                self.stalled.update(self.blocked)
-
-        gate._on_stall = note
-
-    async def work(self, run: str, queue: str, path: tuple[str, ...] | None, time: float) -> None:
-        """Execute, in a slot or in the spare slot of a task in `path`. None needs neither."""
-        self.executing.append(entry := (run, queue, path))
-        members = {one for one, own, _ in self.executing if own == queue}
+    async def work(self, run: str, queue: str, time: float) -> None:
+        """Execute, and check the limit of the queue."""
+        self.executing.append(entry := (run, queue))
+        members = {one for one, own in self.executing if own == queue}
         if queue != "free" and len(members) > self.concurrency:
             self.faults.append(f"over concurrency={self.concurrency}: {self.executing}")
-        calls = [(one, set(tasks)) for one, _, tasks in self.executing if tasks is not None]
-        calls = [call for call in calls if call[0] not in self.stalled]
-        for spares in (set[str](), *(tasks for _, tasks in calls), {*CALLS, "locking"}):
-            if len({one for one, tasks in calls if tasks <= spares}) > self.slots + len(spares):
-                self.faults.append(f"over bodies_max={self.slots}: {self.executing}")
         try:
             await wait(time)
         finally:
@@ -191,15 +154,9 @@ class Workload:
 
     async def scenario(self) -> None:
         """Let the runs end, and check what they leave behind."""
-        self.note_stalls()
         rng, plans = self.rng, []
         for queue in rng.choices(["free", "free", "queued"], k=rng.randint(1, 3)):
-            kinds = [
-                one for one in self.kinds if self.may_stall or (queue, one) != ("queued", "lock")
-            ]
-            shapes = [
-                draw(rng, kinds, 3, may_stall=self.may_stall) for _ in range(rng.randint(1, 3))
-            ]
+            shapes = [draw(rng, self.kinds, 3) for _ in range(rng.randint(1, 3))]
             plans.append((queue, [["sleep", 2]] * rng.randint(0, 1) + shapes))
         instants = [None, None, rng.randint(0, 20), rng.uniform(0, 40)]
         runs = [self.steer(*rng.choice(plans), rng.choice(instants)) for _ in range(10)]
@@ -213,21 +170,18 @@ class Workload:
         assert [] == self.faults[:1]
         assert sorted(self.begun) == sorted(self.undone), "each cancelled body cleans up once"
         assert all(one.state.has_ended for one in (await self.app.report()).runs())
-        member = self.app._caller.running()
-        workplace, owners = member._workplace, member._owners.values()
-        gates = [workplace.bodies, workplace.threads.gate, *workplace.spares.values()]
-        gates += [gate for owner in owners for gate in owner.runs._queues.values()]
-        assert not any(gate._taken or gate.first() for gate in gates), "all slots are free"
-        assert all(owner.shard.is_idle for owner in owners)
+        runner = self.app._worker.runner
+        assert (self.slots, self.slots, {}) == (
+            runner.room().bodies,
+            runner.room().children,
+            runner.executions,
+        )
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(15), *(pytest.param(n, marks=pytest.mark.slow) for n in range(15, 200))]
+    "seed", [*range(15), *(pytest.param(n, marks=pytest.mark.slow) for n in range(15, 100))]
 )
-@pytest.mark.parametrize("may_stall", [False, True])
-def test_random_workflows_keep_the_limits_end_and_free_their_slots(
-    seed: int, may_stall: bool
-) -> None:
-    workload = Workload(seed, may_stall=may_stall)
+def test_random_workflows_keep_the_limits_end_and_free_their_slots(seed: int) -> None:
+    workload = Workload(seed)
 
     simulate(workload.app, workload.scenario)

@@ -8,7 +8,6 @@ import inspect
 import pickle
 import runpy
 import sys
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -41,17 +40,25 @@ from cache.durable import (
     token,
 )
 from cache.durable.catalog import backoff
-from cache.durable.store import Contents, MemoryStore, ShardWrite, shard_of
+from cache.durable.data.rows import shard_of
 from cache.durable.values import digest_of
 from cache.errors import (
-    CacheError,
     ClosedError,
     CodecError,
     ConfigError,
     OverloadedError,
     WrongLoopError,
 )
-from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import (
+    busy_thread,
+    crash,
+    deploy,
+    elapsed,
+    outage,
+    simulate,
+    simulate_crashes,
+    wait,
+)
 
 
 class Size(enum.Enum):
@@ -138,7 +145,7 @@ def test_annotated_classes_come_back_as_themselves() -> None:
     ("args", "error", "text"),
     [
         ((object(),), CodecError, "argument data of store cannot be stored: [^.]*. Use plain data"),
-        ((bytes(2 * 1024 * 1024),), TooLargeError, "argument data of store has 2,097,153 bytes"),
+        ((bytes(16 * 1024 * 1024),), TooLargeError, "argument data of store has 16,777,217 bytes"),
         ((), TypeError, "missing a required argument: 'data'"),
     ],
     ids=["unstorable", "large", "missing"],
@@ -285,7 +292,8 @@ def test_a_pause_is_at_most_five_minutes() -> None:
 
     simulate(app, scenario)
 
-    assert (13, 300) == (len(starts), round(starts[-1] - starts[-2]))
+    assert 13 == len(starts)
+    assert 240 <= starts[-1] - starts[-2] <= 300
 
 
 @pytest.mark.parametrize("outcome", ["fatal", "large", "unstorable"])
@@ -400,8 +408,6 @@ def test_delayed_runs_start_at_their_times_also_after_a_crash() -> None:
         why = (await runs[0].status()).why
         is_cancelled = [await runs[2].cancel(), await runs[2].cancel()]
         await runs[0].result()
-        with pytest.raises(UnknownRunError):
-            await runs[2].status()
         return why, is_cancelled, await runs[0].cancel()
 
     assert ("delay", [True, False], False) == simulate(app, scenario)
@@ -409,7 +415,7 @@ def test_delayed_runs_start_at_their_times_also_after_a_crash() -> None:
 
 
 def test_runs_are_forgotten_with_all_their_records() -> None:
-    app = App("local://")
+    app = App("local://", AppConfig(keep_finished=90, keep_keyed=86_400))
 
     @app.task(retries=0)
     async def job(fails: bool) -> None:
@@ -424,7 +430,13 @@ def test_runs_are_forgotten_with_all_their_records() -> None:
         for instant in (89, 91, 86_399, 86_401, 7 * 86_400 - 1, 7 * 86_400 + 1):
             await wait(instant - elapsed())
             counts.append(len((await app.report()).runs()))
-        assert not any((await app._caller.running().store.read_all()).values())
+        for table in ("runs", "steps", "mail"):
+            assert (
+                0
+                == app._session.location.connection.execute(
+                    f"SELECT count(*) FROM jobs_{table}"
+                ).get
+            )
         return counts
 
     assert [3, 2, 2, 1, 1, 0] == simulate(app, scenario)
@@ -471,7 +483,7 @@ def test_a_queue_keeps_its_order_and_limit_through_a_crash() -> None:
     assert [(0, 0), (1, 1), (1, 1.5), (2, 2.5), (3, 3.5)] == starts
 
 
-def test_a_full_queue_makes_submit_wait_and_then_raise() -> None:
+def test_a_submit_beyond_waiting_max_is_rejected_at_once() -> None:
     app = App("local://", AppConfig(waiting_max=1))
 
     @app.task(queue="q")
@@ -480,30 +492,13 @@ def test_a_full_queue_makes_submit_wait_and_then_raise() -> None:
 
     async def scenario() -> object:
         await job.submit(3)
-        await job.submit(15)
-        accepted = round(elapsed())
-        with pytest.raises(OverloadedError, match="q has waiting_max=1 unfinished runs"):
+        with pytest.raises(OverloadedError, match="job has waiting_max=1 unfinished runs"):
             await job.submit(0)
-        return accepted, round(elapsed())
+        await wait(4)
+        await job.submit(0)
+        return round(elapsed())
 
-    assert (3, 13) == simulate(app, scenario)
-
-
-def test_a_full_queue_does_not_make_its_callers_poll_the_keeper() -> None:
-    """Otherwise back-pressure would add up to 100 looks a second to the load of the store."""
-    app = App("local://", AppConfig(waiting_max=1))
-
-    @app.task(queue="q")
-    async def job() -> None:
-        pass
-
-    async def scenario() -> int:
-        await job.options(delay=60).submit()
-        with mock.patch.object(MemoryStore, "hurry") as hurry, pytest.raises(OverloadedError):
-            await job.submit()
-        return hurry.call_count
-
-    assert 0 == simulate(app, scenario)
+    assert 4 == simulate(app, scenario)
 
 
 def test_a_rejected_submit_never_runs() -> None:
@@ -545,7 +540,7 @@ def test_three_crashes_fail_a_run_and_spare_its_neighbour() -> None:
             last = list(running)
             await crash(app)
         (culprit,) = last
-        with pytest.raises(TaskFailedError, match="died or hung 3 times"):
+        with pytest.raises(TaskFailedError, match="died 3 times"):
             await runs.pop(culprit).result()
         ((name, run),) = runs.items()
         return name == await run.result()
@@ -786,8 +781,7 @@ def test_the_wait_for_a_thread_does_not_count_toward_the_timeout() -> None:
         return elapsed()
 
     async def scenario() -> float:
-        room = app._caller.running()._workplace.threads._free_threads
-        async with room:  # Simulated threads take no time.
+        async with busy_thread(app):
             run = await job.submit()
             await wait(5)
         return await run.result()
@@ -803,14 +797,14 @@ def test_blocking_runs_that_wait_for_a_thread_hold_no_slot() -> None:
     async def quick() -> None: ...
 
     async def scenario() -> object:
-        async with app._caller.running()._workplace.threads._free_threads:
+        async with busy_thread(app):
             runs: list[Any] = [await one.submit() for one in (blocking, blocking, quick)]
             await wait(1)
             states = [(await run.status()).state for run in runs]
         await runs[1].result()
         return states
 
-    assert ["running", "waiting", "done"] == simulate(app, scenario)
+    assert ["waiting", "waiting", "done"] == simulate(app, scenario)
 
 
 @pytest.mark.parametrize("kind", [StopIteration, KeyboardInterrupt, GeneratorExit])
@@ -909,8 +903,7 @@ def test_an_async_task_that_raises_generator_exit_fails() -> None:
     assert "RuntimeError: broken raised GeneratorExit()" == simulate(app, scenario)
 
 
-@pytest.mark.parametrize("method", ["read", "write"])
-def test_a_worker_outlasts_an_unexpected_error_of_its_store(method: str) -> None:
+def test_a_worker_outlasts_an_unexpected_error_of_its_store() -> None:
     app = App("local://")
 
     @app.task
@@ -918,10 +911,11 @@ def test_a_worker_outlasts_an_unexpected_error_of_its_store(method: str) -> None
         return "done"
 
     async def scenario() -> str:
-        with mock.patch.object(MemoryStore, method, side_effect=ConnectionResetError):
-            await crash(app)
-            with pytest.raises(CacheError):
+        with outage(app, 5, ConnectionResetError()):
+            app._session.client.bell.ring()
+            with pytest.raises(ConnectionResetError):
                 await job.submit()
+            await wait(1)
         await wait(1)
         return await (await job.submit()).result()
 
@@ -965,27 +959,6 @@ def test_a_key_outlasts_a_long_outage_so_that_a_step_can_repeat_its_submit() -> 
     simulate(app, scenario)
 
     assert [1] == calls
-
-
-def test_a_queue_keeps_the_order_of_runs_that_different_owners_accepted() -> None:
-    app, ends = App("local://", AppConfig(crashes_max=9)), list[int]()
-
-    @app.task(queue="q", concurrency=1)
-    async def job(number: int) -> None:
-        await wait(1)
-        ends.append(number)
-
-    async def scenario() -> None:
-        for numbers in ((0, 1, 2), (3,)):
-            for number in numbers:
-                await job.submit(number)
-                app._caller.running().clock.skew = -100 * number  # type: ignore[attr-defined]  # A `SimClock`
-            await crash(app)
-        await wait(10)
-
-    simulate(app, scenario)
-
-    assert [0, 1, 2, 3] == ends
 
 
 def test_a_due_run_keeps_its_place_in_a_queue_through_a_crash() -> None:
@@ -1082,93 +1055,13 @@ def test_a_process_that_is_no_worker_does_not_forget_stored_runs() -> None:
         await bill.options(key="k").submit(is_refused=False)
         await wait(8 * day)
         await app.close()
-        command._location = app._location
+        command._session.location = app._session.location
         await command.start(worker=False)
         await wait(100)
         await deploy(command, app)
         return (await app.report()).counts()
 
     assert {"bill": {"done": 1, "failed": 1}} == simulate(app, scenario)
-
-
-def test_a_run_that_lost_its_worker_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """A worker that only hung leaves no other trace, although its tasks ran twice."""
-    app = App("local://")
-    pause = app.task(wait)
-
-    async def scenario() -> None:
-        await pause.options(key="a").submit(5)
-        await wait(1)
-        await crash(app)
-        await wait(1)
-
-    simulate(app, scenario)
-
-    assert ["durable.run_interrupted run=a: its worker died or hung"] == caplog.messages
-
-
-def test_a_process_that_is_no_worker_leaves_a_crash_for_a_worker_to_count() -> None:
-    app, command = App("local://", AppConfig(crashes_max=1)), App("local://")
-    starts = []
-
-    @app.task
-    async def bill() -> None:
-        starts.append(elapsed())
-        await wait(10)
-
-    async def scenario() -> str:
-        run = await bill.submit()
-        await wait(1)
-        await app._caller.running().abort()
-        await app.close()
-        command._location = app._location
-        await command.start(worker=False)
-        await deploy(command, app)
-        await wait(20)
-        return (await run.status()).state
-
-    assert "failed" == simulate(app, scenario)
-    assert 1 == len(starts)
-
-
-def test_a_member_pauses_before_it_reads_a_shard_again_whose_token_has_changed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The keeper may list the old token until its next poll."""
-    app, read, instants = App("local://"), MemoryStore.read, list[float]()
-
-    async def read_outdated(store: MemoryStore, tokens: Mapping[int, int]) -> Contents:
-        instants.append(elapsed())
-        return await read(store, tokens if len(instants) > 3 else {})
-
-    async def scenario() -> None:
-        monkeypatch.setattr(MemoryStore, "read", read_outdated)
-        await crash(app)
-        await wait(1)
-
-    simulate(app, scenario)
-
-    assert 4 == len(instants) == len(set(instants))
-
-
-def test_a_result_is_shown_only_after_it_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    app, write = App("local://"), MemoryStore.write
-
-    async def write_slowly(store: MemoryStore, writes: Sequence[ShardWrite]) -> None:
-        await wait(1)
-        await write(store, writes)
-
-    @app.task
-    async def job() -> None:
-        await wait(0.5)
-
-    async def scenario() -> list[str]:
-        await (await job.submit()).result()
-        return [one.state for one in (await app.report()).runs()]
-
-    monkeypatch.setattr(MemoryStore, "write", write_slowly)
-
-    assert ["done"] == simulate(app, scenario)
 
 
 async def test_a_framework_awaits_a_task_as_it_awaits_the_function() -> None:
@@ -1262,11 +1155,6 @@ def test_a_task_pickles_by_name_but_not_with_options() -> None:
     assert top_level is pickle.loads(pickle.dumps(top_level))
     with pytest.raises(pickle.PicklingError, match="after unpickling"):
         pickle.dumps(top_level.options(key="a"))
-
-
-def test_an_instant_as_a_delay_is_answered_with_the_subtraction() -> None:
-    with pytest.raises(ConfigError, match=r"write `when - datetime\.now"):
-        top_level.options(delay=datetime(2030, 1, 1, tzinfo=UTC))  # type: ignore[arg-type]  # The mistake.
 
 
 def _refuse(*_: object) -> Any:

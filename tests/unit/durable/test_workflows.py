@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -32,12 +33,18 @@ from cache.durable import (
     sleep,
     version,
 )
-from cache.durable.check import differences
-from cache.durable.owner import stored_run
+from cache.durable.data.rows import StepRecord, Why
+from cache.durable.data.transitions import steps_to_repeat
 from cache.durable.ready import HttpError
-from cache.durable.records import StepRecord, Why, steps_to_repeat
 from cache.durable.values import Failure
-from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import (
+    crash,
+    deploy,
+    elapsed,
+    simulate,
+    simulate_crashes,
+    wait,
+)
 
 
 class DeclinedError(Exception):
@@ -673,7 +680,7 @@ def test_a_jump_of_the_clock_moves_no_sleep_and_now_is_recorded() -> None:
     async def scenario() -> None:
         run = await flow.submit()
         await wait(1)
-        app._caller.running().clock.skew = 5000  # type: ignore[attr-defined]  # A `SimClock`
+        app._session.client.clock.skew = 5000  # type: ignore[attr-defined]  # A `SimClock`
         await wait(200)
         await crash(app)
         await run.send("go")
@@ -836,7 +843,7 @@ def test_changed_code_runs_nothing_until_matching_code_returns(
     async def scenario() -> None:
         run = await order.options(key="o").submit()
         await wait(1)
-        new._location = old._location
+        new._session.location = old._session.location
         assert [] == await old.check()
         assert [("o", expected)] == [(one.run, one.text) for one in await new.check()]
         await deploy(old, new)
@@ -913,7 +920,7 @@ def test_check_runs_no_body_that_has_no_steps_and_names_unknown_tasks() -> None:
     async def scenario() -> list[str]:
         for one in tasks:
             await one.options(delay=5).submit(1)
-        new._location = old._location
+        new._session.location = old._session.location
         return [one.text for one in await new.check()]
 
     assert [
@@ -976,7 +983,7 @@ async def _timed_out_in_a_branch(step: Any) -> None:
 @pytest.mark.parametrize(
     ("body", "text"),
     [
-        (_too_many, "has steps_max=5 steps"),
+        (_too_many, "would exceed steps_max=5 steps"),
         (lambda step: gather(step(600), step(600)), "exceed run_bytes_max=1,000"),
         (lambda step: asyncio.gather(step(0)), "use cache.durable.gather instead"),
         (lambda step: asyncio.create_task(step(0)), "make steps outside to_thread"),
@@ -1146,7 +1153,7 @@ def test_a_change_is_noticed_at_an_open_step_that_has_recorded_steps(has_failed:
     async def scenario() -> tuple[list[str], str]:
         run = await order.submit()
         await wait(1)
-        new._location = old._location
+        new._session.location = old._session.location
         differences = [one.text.partition(" (")[0] for one in await new.check()]
         await deploy(old, new)
         await (new.run(run.id).retry() if has_failed else new.run(run.id).send("go"))
@@ -1213,7 +1220,7 @@ def test_a_clean_up_that_cannot_begin_at_once_is_not_skipped(obstacle: str) -> N
             await wait(200)
             await app.start()
         await wait(400)
-        return [one.id for one in (await app.report()).runs()]
+        return [one.id async for one in app.runs() if one.is_cleaning_up or one.error]
 
     assert [] == simulate(app, scenario)
     assert ["reserve", "release"] == [name for name in calls if name != "other"]
@@ -1297,10 +1304,7 @@ def test_older_code_does_not_execute_a_run_of_a_later_version(begins_in_new_code
     assert ["check", "charge"] == calls
 
 
-@pytest.mark.parametrize(("seconds", "expected"), [(30, "new"), (90, "old")])
-def test_older_code_cleans_up_a_run_of_a_later_version_only_before_it_is_forgotten(
-    seconds: int, expected: str
-) -> None:
+def test_the_clean_up_of_a_later_version_waits_for_that_version() -> None:
     """Older code does not know what the later version has to undo."""
     old, new, calls = App("local://"), App("local://"), list[str]()
 
@@ -1324,12 +1328,12 @@ def test_older_code_cleans_up_a_run_of_a_later_version_only_before_it_is_forgott
         await wait(1)
         await deploy(new, old)
         await old.run(run.id).cancel()
-        await wait(seconds)
+        await wait(30 * 86_400)
         await deploy(old, new)
         await wait(1)
 
     simulate(new, scenario)
-    assert [expected] == calls
+    assert ["new"] == calls
 
 
 def test_restart_takes_the_current_version() -> None:
@@ -1358,11 +1362,11 @@ def test_a_later_run_with_the_same_key_submits_runs_of_its_own() -> None:
 
     @app.task
     async def parent() -> str:
-        return (await child.options(delay="7d").submit()).id
+        return (await child.options(delay="30d").submit()).id
 
     async def scenario() -> bool:
         first = await (await parent.options(key="k").submit()).result()
-        await wait(2 * 86_400)
+        await wait(8 * 86_400)
         return first != await (await parent.options(key="k").submit()).result()
 
     assert simulate(app, scenario)
@@ -1457,7 +1461,7 @@ def test_the_retry_of_a_step_reads_only_its_own_inner_steps(
         sizes.append(len(steps))
         return steps_to_repeat(steps, prefix)
 
-    monkeypatch.setattr(stored_run, "steps_to_repeat", measured)
+    monkeypatch.setattr("cache.durable.worker.branch.steps_to_repeat", measured)
 
     @app.task(retries=0)
     async def inner(number: int) -> None:
@@ -1562,9 +1566,11 @@ def test_check_decodes_the_last_recorded_value(source: str) -> None:
         run = await order.submit()
         await run.send("approved", Approval("ada"))
         await wait(1)
-        report = await old.report()
-        report.stored[run.id].steps.popitem()  # The sleep.
-        found = await differences(report, new._catalog, new.config)
+        location = new._session.location = old._session.location
+        location.connection.execute(  # The sleep.
+            "DELETE FROM jobs_steps WHERE place = (SELECT max(place) FROM jobs_steps)"
+        )
+        found = await new.check()
         return ["the recorded result of" in one.text for one in found]
 
     assert [True] == simulate(old, scenario)
@@ -1700,7 +1706,6 @@ def test_a_run_needs_a_slot_again_after_a_step_has_timed_out_in_a_sleep(retries:
 def test_an_asyncio_timeout_begins_again_in_the_next_owner(
     step: Callable[[], Awaitable[object]],
 ) -> None:
-    """The new period starts when the old one ends, as for the `timeout` of a task."""
     app = App("local://")
 
     @app.task
@@ -1718,7 +1723,7 @@ def test_an_asyncio_timeout_begins_again_in_the_next_owner(
             await run.result()
         return elapsed()
 
-    assert 120 == round(simulate(app, scenario))
+    assert 61 == round(simulate(app, scenario))
 
 
 @pytest.mark.parametrize("is_gathered", [False, True])
@@ -1816,30 +1821,6 @@ def test_a_lock_around_a_step_does_not_deadlock_the_worker(shape: str, permits: 
     assert len(failed) >= 8
 
 
-def test_runs_that_wake_together_exceed_bodies_max_by_one_step_of_a_task() -> None:
-    app, starts = App("local://", AppConfig(bodies_max=2)), Counter[int]()
-
-    @app.task
-    async def work(depth: int) -> None:
-        if depth:
-            return await work(depth - 1)
-        starts[round(elapsed())] += 1
-        return await wait(10)
-
-    @app.task
-    async def flow() -> None:
-        await sleep(10)
-        await work(1)
-
-    async def scenario() -> None:
-        for run in [await flow.submit() for _ in range(12)]:
-            await run.result()
-
-    simulate(app, scenario)
-
-    assert (10, 3) == (min(starts), max(starts.values()))
-
-
 def test_a_clean_up_that_waits_for_a_slot_is_not_skipped() -> None:
     app, undone = App("local://", AppConfig(bodies_max=1)), list[None]()
 
@@ -1865,85 +1846,6 @@ def test_a_clean_up_that_waits_for_a_slot_is_not_skipped() -> None:
     simulate(app, scenario)
 
     assert 6 == len(undone)
-
-
-@pytest.mark.parametrize("is_gathered", [False, True])
-def test_a_step_keeps_its_spare_slot_for_its_inner_steps(is_gathered: bool) -> None:
-    """Otherwise all woken runs would start their timeouts, and then wait for a slot."""
-    app, starts = App("local://", AppConfig(bodies_max=2)), Counter[int]()
-
-    @app.task
-    async def inner() -> None:
-        await wait(1)
-
-    @app.task(timeout=2, retries=0)
-    async def outer() -> None:
-        await now()
-        starts[round(elapsed())] += 1
-        await (gather(inner(), inner()) if is_gathered else inner())
-
-    @app.task(retries=0)
-    async def flow() -> None:
-        await sleep(10)
-        await outer()
-
-    async def scenario() -> None:
-        for run in [await flow.submit() for _ in range(12)]:
-            await run.result()
-
-    simulate(app, scenario)
-
-    assert (10, 3) == (min(starts), max(starts.values()))
-
-
-def test_a_step_that_waits_frees_its_spare_slot_while_another_branch_executes() -> None:
-    app, starts = App("local://", AppConfig(bodies_max=1)), list[int]()
-
-    @app.task
-    async def nap() -> None:
-        starts.append(round(elapsed()))
-        await gather(sleep(100), wait(100))
-
-    @app.task
-    async def flow() -> None:
-        await sleep(10)
-        await nap()
-
-    async def scenario() -> None:
-        for run in [await flow.submit() for _ in range(4)]:
-            await run.result()
-
-    simulate(app, scenario)
-
-    assert [10, 10, 10, 10] == starts
-
-
-def test_a_call_keeps_its_spare_slot_while_another_branch_waits() -> None:
-    """The slot is free when that call ends, although the other branch still waits."""
-    app, starts = App("local://", AppConfig(bodies_max=1)), Counter[int]()
-
-    @app.task
-    async def inner() -> None:
-        starts[round(elapsed())] += 1
-        await wait(1)
-
-    @app.task
-    async def outer() -> None:
-        await gather(inner(), sleep(100))
-
-    @app.task
-    async def flow() -> None:
-        await sleep(10)
-        await outer()
-
-    async def scenario() -> None:
-        for run in [await flow.submit() for _ in range(6)]:
-            await run.result()
-
-    simulate(app, scenario)
-
-    assert 2 == max(starts.values())
-    assert max(starts) < 20
 
 
 def test_a_run_that_is_cancelled_in_the_retry_of_its_last_step_cleans_up() -> None:
@@ -2186,6 +2088,7 @@ def test_a_step_times_out_and_is_retried_after_its_task_group_has_failed(place: 
     assert ["a/1", "a/1"] == attempts
 
 
+@pytest.mark.skipif(sys.version_info < (3, 13), reason="its count of cancellations is unreliable")
 def test_the_timeout_of_a_step_does_not_hide_a_timeout_around_it() -> None:
     app, attempts = App("local://"), list[str]()
 

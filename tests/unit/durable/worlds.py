@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import TypeVar
+from unittest import mock
 
 from cache.durable import App
 from cache.durable.data.members import Remove
@@ -53,3 +55,31 @@ async def deploy(old: App, new: App) -> None:
     await old.close()
     new._session.location = old._session.location
     await new.start()
+
+
+@contextmanager
+def outage(app: App, seconds: float, error: Exception | None = None) -> Iterator[None]:
+    """Let the database of an app raise `error`, or else hang, for this long or until the block ends."""
+    database, ends_at = app._session.client.database, elapsed() + seconds
+    apply = database.apply
+
+    async def apply_later(operations, timeout):
+        if (left := ends_at - elapsed()) > 0:
+            if error is not None:
+                raise error
+            await wait(left)
+        return await apply(operations, timeout)
+
+    with mock.patch.object(database, "apply", apply_later):
+        yield
+
+
+@asynccontextmanager
+async def busy_thread(app: App) -> AsyncIterator[None]:
+    """Occupy one thread of a worker. A simulated one takes no time."""
+    threads = app._worker.runner.threads
+    await threads.reserve()
+    try:
+        yield
+    finally:
+        threads._release()
