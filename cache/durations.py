@@ -102,10 +102,9 @@ def lease_of(lease: Wait) -> float:
 
 def parse_rate(rate: str) -> tuple[int, float]:
     """Return the number and the seconds of a rate such as "5/10s" or "100/hour", or raise `ConfigError`."""
-    text = re.sub(
-        r" ?(second|sec|minute|min|hour|day|week)s?$", lambda word: word[1][0], str(rate).strip()
-    )
-    count, _, period = text.replace(" per ", "/").partition("/")
+    text = str(rate).strip().replace(" per ", "/")
+    text = re.sub(r" ?(second|sec|minute|min|hour|day|week)s?$", lambda word: word[1][0], text)
+    count, _, period = text.partition("/")
     with suppress(ValueError):
         period = period.strip()
         if int(count) > 0 and (window := parse_ttl(f"1{period}" if period.isalpha() else period)):
