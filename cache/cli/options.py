@@ -51,7 +51,7 @@ class Target:
         from cache.cluster.hosting.files import MemberFiles
 
         files = MemberFiles(self._place(self.app).of_member())
-        card = files.card() if files.is_running() else None
+        card = files.running_card()
         return [card.local] if card and card.local else [], self.secret
 
     def has_store(self) -> bool:

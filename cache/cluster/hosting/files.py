@@ -1,7 +1,7 @@
 """The files by which the workers of a host and their member find each other. They lie beside its store.
 
     member.lock       locked by the member while its process lives
-    member.json       the `Card`
+    member.json       the `Card`, locked by the process that has written it
     member.retire     the id of a member that is asked to make way for a successor
     workers-DIGEST    locked, shared, by each worker that has those settings
     member.pipe, member.log, member.stderr    see `logs.py`
@@ -67,6 +67,7 @@ class MemberFiles:
     def __init__(self, place: Place) -> None:
         self.place = place
         self.folder = place.meeting
+        self._published: int | None = None
 
     def make(self) -> None:
         """Create the folder, or raise `ConfigError` unless it is private."""
@@ -91,17 +92,34 @@ class MemberFiles:
         return any(_is_locked(one, by_several=True) for one in self.folder.glob(WORKERS + digest))
 
     def card(self) -> Card | None:
-        """Return the card of the running or the last member. A process that still imports has none."""
+        """Return the card that was published last. Its member may have ended."""
         try:
             return msgspec.json.decode((self.folder / CARD).read_bytes(), type=Card)
         except (FileNotFoundError, msgspec.DecodeError):
             return None
 
+    def running_card(self) -> Card | None:
+        """Return the card if its member lives. A process that has just got the lock has none yet."""
+        with (
+            suppress(FileNotFoundError, msgspec.DecodeError),
+            (self.folder / CARD).open("rb") as file,
+        ):
+            if lock_file(file, shared=True):
+                if self.is_current(file.fileno()):
+                    return None
+                return self.running_card()  # Its member has just replaced it.
+            return msgspec.json.decode(file.read(), type=Card)
+        return None
+
     def publish(self, card: Card) -> None:
         """Replace the card. Only the holder of the lock may."""
         draft = self.folder / f"{CARD}-new"
         draft.write_bytes(msgspec.json.encode(card))
+        earlier, self._published = self._published, os.open(draft, os.O_RDONLY)
+        lock_file(self._published)
         draft.replace(self.folder / CARD)
+        if earlier is not None:
+            os.close(earlier)
 
     def ask_to_retire(self, card: Card) -> None:
         """Ask a member to close, and to leave its entries in the store."""
@@ -121,7 +139,7 @@ class MemberFiles:
         """
         deadline = time.monotonic() + RETIRE_PATIENCE
         while self.has_workers() or self.is_running():
-            card = self.card()
+            card = self.running_card()
             if self.has_workers() or (card and card.is_supervised) or time.monotonic() > deadline:
                 raise ConfigError(
                     f"processes with peers= serve this name from the store in {self.folder}, and would"

@@ -144,7 +144,11 @@ class MemberKeeper:
                 if launches >= LAUNCHES_MAX and self._is_launch_due():
                     raise cannot_start(files.last_output() or "it ends at once")
                 launches += self._launch()
-            elif card and card.state in ("starting", "serving") and is_seated:
+            elif (
+                is_seated
+                and (card := files.running_card())
+                and card.state in ("starting", "serving")
+            ):
                 if self._is_outdated(card):
                     self._launch(instead_of=card)
                 elif names := self._summary.conflicts(card.summary):
@@ -238,7 +242,7 @@ class MemberKeeper:
                     state != "failed" or self._is_launch_due(RETRY_INTERVAL)
                 ):
                     self._launch()
-            elif card and state == "serving":
+            elif (card := self.files.running_card()) and card.state == "serving":
                 self._card, self._reported = card, ""
                 if self._is_outdated(card):
                     self._launch(instead_of=card)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.hosting.files import CARD, LOCK, STDERR, MemberFiles
+from cache.cluster.hosting.files import LOCK, STDERR, MemberFiles
 from cache.cluster.hosting.settings import Summary, name_of_app
 from cache.errors import ConfigError
 from cache.threads import thread_library
@@ -36,7 +36,7 @@ def launch(config: ClusterConfig, summary: Summary, files: MemberFiles, patience
         check_main_thread()
     search_path = [str(Path(entry).absolute()) for entry in sys.path]
     settings = pickle.dumps((config.with_changes(stores={}, setup=None), summary, files.place))
-    given = search_path, str(files.folder / LOCK), str(files.folder / CARD), patience, settings
+    given = search_path, str(files.folder / LOCK), patience, settings
     # A `sitecustomize` on that path belongs to the application, and may patch the whole process.
     variables = {name: text for name, text in os.environ.items() if name != "PYTHONPATH"}
     try:

@@ -9,12 +9,10 @@ import os
 import pickle
 import signal
 import sys
-from contextlib import suppress
-from pathlib import Path
 
 
 def _main() -> None:
-    search_path, lock, card, patience, settings = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
+    search_path, lock, patience, settings = pickle.load(sys.stdin.buffer)  # noqa: S301  # from the parent
     if os.fork():
         os._exit(0)  # The worker waits for this process, and so never has a zombie.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -24,8 +22,6 @@ def _main() -> None:
     descriptor = os.open(lock, os.O_RDWR | os.O_CREAT, 0o600)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     signal.setitimer(signal.ITIMER_REAL, 0)
-    with suppress(FileNotFoundError):
-        Path(card).unlink()
     sys.path[:] = search_path
     process = importlib.import_module("cache.cluster.hosting.process")
     process.run(*pickle.loads(settings), descriptor)  # noqa: S301

@@ -104,7 +104,7 @@ class Post:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + 2 * self._config.leave_timeout
         while not (self._has_lock or lock_file(self._lock)):
-            if (card := self.files.card()) and card.is_supervised and self.files.is_running():
+            if (card := self.files.running_card()) and card.is_supervised:
                 raise ConfigError(
                     f"another `cache node` (process {card.pid}) is this host's member"
                 )

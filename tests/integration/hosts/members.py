@@ -22,7 +22,7 @@ def _members(folder):
 
 def member_pid(folder):
     """Return the process id of the one serving member whose files are below `folder`, or None."""
-    cards = [one.card() for one in _members(folder) if one.is_running()]
+    cards = [one.running_card() for one in _members(folder) if one.is_running()]
     return next((card.pid for card in cards if card and card.state == "serving"), None)
 
 
@@ -31,7 +31,7 @@ def end_members(folder):
 
     def have_ended():
         running = [one for one in _members(folder) if one.is_running()]
-        for card in filter(None, (one.card() for one in running)):
+        for card in filter(None, (one.running_card() for one in running)):
             with suppress(ProcessLookupError):
                 os.kill(card.pid, signal.SIGKILL)
         return not running

@@ -155,6 +155,20 @@ def test_a_restarted_host_without_a_call_returns_with_its_entries(hosts, start):
         assert shop.get("a") == 1
 
 
+def test_a_start_does_not_take_a_dead_member_for_its_successor(host):
+    """The successor has the lock and nothing else, for longer than a connection may take."""
+    script("shop.set('a', 1)", host.url)
+    host.kill_member()
+
+    with next(host.folder.rglob("member.lock")).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        threading.Timer(2.0, lock.close).start()
+        with opened(host.url) as shop:
+            shop.start()
+
+            assert shop.get("a") == 1
+
+
 def test_any_thread_loop_and_child_may_use_the_cache(host):
     shop = cache.open(host.url)
     blocking = SyncCache(shop)
