@@ -24,13 +24,14 @@ import asyncio
 import contextlib
 import errno
 import os
-import sqlite3
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
+
+import apsw
 
 from cache.asyncio_cleanup import shielded
 from cache.errors import (
@@ -234,7 +235,7 @@ class SqliteStorage(RecordedStorage):
         failure: Exception | None = None
         while works := self._take():
             failure = self._work(connection, works, failure, on_loop)
-        with contextlib.suppress(sqlite3.Error):
+        with contextlib.suppress(apsw.Error):
             connection.close()
         on_loop(self._done, [(ended, None)])
 
@@ -247,7 +248,7 @@ class SqliteStorage(RecordedStorage):
 
     def _work(
         self,
-        connection: sqlite3.Connection,
+        connection: apsw.Connection,
         works: list[_Commit | _Job],
         failure: Exception | None,
         on_loop: Callable[..., None],
@@ -278,7 +279,7 @@ class SqliteStorage(RecordedStorage):
             on_loop(self._done, [(one.future, result) for one in group])
         return failure
 
-    def _transact(self, connection: sqlite3.Connection, group: Sequence[_Commit | _Job]) -> None:
+    def _transact(self, connection: apsw.Connection, group: Sequence[_Commit | _Job]) -> None:
         connection.execute("BEGIN IMMEDIATE")
         try:
             for commit in group:
@@ -286,13 +287,13 @@ class SqliteStorage(RecordedStorage):
                 for change in commit.changes:
                     _apply(connection, change)
             self._end_transaction(connection, self._count + 1)
-        except sqlite3.Error:
-            with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back by itself.
+        except apsw.Error:
+            with contextlib.suppress(apsw.Error):  # SQLite may have rolled back by itself.
                 connection.execute("ROLLBACK")
             raise
         self.transaction_count += 1
 
-    def _end_transaction(self, connection: sqlite3.Connection, count: int) -> None:
+    def _end_transaction(self, connection: apsw.Connection, count: int) -> None:
         """Commit the transaction as number `count`, then write that number to the mark."""
         _apply(connection, records.seal_count(count))
         connection.execute("COMMIT")
@@ -301,7 +302,7 @@ class SqliteStorage(RecordedStorage):
         os.pwrite(self._mark_descriptor, records.seal_count(count).sealed, 0)
         sync_data(self._mark_descriptor)
 
-    def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
+    def _compare_with_mark(self, connection: apsw.Connection) -> None:
         """Mark every group as permanently damaged if transactions are missing; else sync what was found.
 
         A process may have died before it synced and marked its last transaction. A replica that loads those
@@ -331,31 +332,32 @@ class SqliteStorage(RecordedStorage):
             marked - self._count,
         )
         query = "UPDATE records SET sealed = x'' WHERE position >= ? AND position < ?"
-        if not connection.execute(query, records.GROUPS).rowcount:  # No record is left to mark.
+        connection.execute(query, records.GROUPS)
+        if not connection.changes():  # No record is left to mark.
             text = f"{self.directory}: damage to the disk has removed every log"
             raise CorruptStorageError(f"{text}; {REMEDY}", DATABASE)
         self._end_transaction(connection, marked)
 
-    def _connect(self) -> sqlite3.Connection:
+    def _connect(self) -> apsw.Connection:
         """Open or create the database. Reject one of another application, cluster or node."""
         path = self.directory / DATABASE
-        connection = sqlite3.connect(path, isolation_level=None, timeout=0)
+        connection = apsw.Connection(str(path))
         try:
-            connection.execute("PRAGMA locking_mode = EXCLUSIVE")
-            application = connection.execute("PRAGMA application_id").fetchone()[0]
-            (version,) = connection.execute("PRAGMA user_version").fetchone()
-            is_new = connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()[0] == 0
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE").fetchall()
+            application = connection.execute("PRAGMA application_id").get
+            version = connection.execute("PRAGMA user_version").get
+            is_new = connection.execute("SELECT count(*) FROM sqlite_schema").get == 0
             place = f"{path}, unless its header is damaged,"  # The header has no checksum.
             if not is_new and application != APPLICATION_ID:
                 raise StorageMismatchError(f"{place} is another application's database")
             records.check_format(version, place)
-            connection.execute("PRAGMA journal_mode = WAL")
+            connection.execute("PRAGMA journal_mode = WAL").fetchall()
             connection.execute("PRAGMA synchronous = FULL")
             # Some builds overwrite freed pages, so a Raft group would wait while its old snapshot is zeroed.
-            connection.execute("PRAGMA secure_delete = FAST")
+            connection.execute("PRAGMA secure_delete = FAST").fetchall()
             if self._size_bytes_max is not None:
-                (page,) = connection.execute("PRAGMA page_size").fetchone()
-                connection.execute(f"PRAGMA max_page_count = {self._size_bytes_max // page}")
+                pages = self._size_bytes_max // connection.execute("PRAGMA page_size").get
+                connection.execute(f"PRAGMA max_page_count = {pages}").fetchall()
             if is_new:
                 self._make(connection)
             elif not _is_tree_intact(connection):
@@ -368,7 +370,7 @@ class SqliteStorage(RecordedStorage):
             raise
         return connection
 
-    def _make(self, connection: sqlite3.Connection) -> None:
+    def _make(self, connection: apsw.Connection) -> None:
         connection.execute("BEGIN IMMEDIATE")
         connection.execute(SCHEMA)
         connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
@@ -381,7 +383,7 @@ class SqliteStorage(RecordedStorage):
             with contextlib.suppress(PermissionError):  # An unreadable folder was not created here.
                 sync_folder(folder.parent)
 
-    def _rebuild(self, connection: sqlite3.Connection) -> None:
+    def _rebuild(self, connection: apsw.Connection) -> None:
         """Copy the records to a new table, because a damaged tree would lose later writes too.
 
         The damaged records stay as they are, so reading them still reports them.
@@ -401,14 +403,14 @@ class SqliteStorage(RecordedStorage):
 class _SqliteReader:
     """Finds records in the database."""
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
 
     def find(self, position: bytes) -> bytes | None:
         """Return the record at `position`, or None."""
         query = "SELECT CAST(sealed AS BLOB) FROM records WHERE position = ?"
-        row = self._connection.execute(query, (position,)).fetchone()
-        return None if row is None else row[0]
+        rows = self._connection.execute(query, (position,)).fetchall()
+        return cast("bytes", rows[0][0]) if rows else None
 
     def find_from(self, first: bytes, end: bytes, limit: int) -> Found:
         """Return the records of a range."""
@@ -416,10 +418,10 @@ class _SqliteReader:
             "SELECT position, CAST(sealed AS BLOB) FROM records WHERE position >= ? AND position < ? "
             "ORDER BY position LIMIT ?"
         )
-        return self._connection.execute(query, (first, end, limit)).fetchall()
+        return cast("Found", self._connection.execute(query, (first, end, limit)).fetchall())
 
 
-def _is_tree_intact(connection: sqlite3.Connection) -> bool:
+def _is_tree_intact(connection: apsw.Connection) -> bool:
     """Return whether the table's pages are consistent and its positions are in order."""
     if connection.execute("PRAGMA quick_check(1)").fetchall() != [("ok",)]:
         return False
@@ -437,7 +439,7 @@ def _check_owners(directory: Path) -> None:
         raise StorageMismatchError(str(error)) from error
 
 
-def _apply(connection: sqlite3.Connection, change: Change) -> None:
+def _apply(connection: apsw.Connection, change: Change) -> None:
     match change:
         case Record(position, sealed):
             connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (position, sealed))
@@ -451,19 +453,19 @@ def _translated(error: Exception, directory: Path) -> Exception:
     if isinstance(error, StorageError):
         return error
     text = f"{directory}: {error}"
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The higher bits are the extended code.
+    code = getattr(error, "result", 0)
     if isinstance(error, UnicodeDecodeError) or "no such " in str(error):  # The schema is damaged.
-        code = sqlite3.SQLITE_CORRUPT
+        code = apsw.SQLITE_CORRUPT
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-        code = sqlite3.SQLITE_FULL
+        code = apsw.SQLITE_FULL
     match code:
-        case sqlite3.SQLITE_FULL:
+        case apsw.SQLITE_FULL:
             translated: StorageError = StorageFullError(
                 f"{text}; free disk space, then reopen the store"
             )
-        case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
+        case apsw.SQLITE_CORRUPT | apsw.SQLITE_NOTADB:
             translated = CorruptStorageError(f"{text}; {REMEDY}", DATABASE)
-        case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
+        case apsw.SQLITE_BUSY | apsw.SQLITE_LOCKED:
             translated = StorageInUseError(text)
         case _:
             translated = StorageFailedError(text)

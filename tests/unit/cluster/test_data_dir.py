@@ -137,7 +137,7 @@ def test_a_node_has_the_name_of_its_folder(tmp_path: Path) -> None:
 def test_without_a_folder_nothing_of_it_is_imported() -> None:
     program = (
         "import sys; from cache.cluster import ClusterConfig, Node; "
-        "Node(ClusterConfig.local()); print(*({'sqlite3', 'cache.storage'} & {*sys.modules}))"
+        "Node(ClusterConfig.local()); print(*({'cache.storage'} & {*sys.modules}))"
     )
 
     shown = subprocess.run(
