@@ -103,10 +103,12 @@ class Etcd:
         return len(answer.get("kvs", ()))
 
 
-def issue(by: trustme.CA, trusted: trustme.CA, folder: Path) -> dict[str, str]:
+def issue(
+    by: trustme.CA, trusted: trustme.CA, folder: Path, common_name: str | None = None
+) -> dict[str, str]:
     """Write a certificate and whom its holder trusts; return the files, by field of `EtcdPeers`."""
     folder.mkdir()
-    leaf = by.issue_cert("127.0.0.1")
+    leaf = by.issue_cert("127.0.0.1", common_name=common_name)
     leaf.private_key_pem.write_to_path(folder / "key.pem")
     leaf.cert_chain_pems[0].write_to_path(folder / "cert.pem")
     trusted.cert_pem.write_to_path(folder / "ca.pem")

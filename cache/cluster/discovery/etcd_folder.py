@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from cache.cluster.discovery.etcd_gateway import EtcdError, Post
+from cache.cluster.discovery.etcd_gateway import EtcdError, Post, quoted
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -86,9 +86,10 @@ class EtcdFolder:
             if _parse(response, _Renewal).result.ttl > 0:
                 return lease
         # The lease is kept before its key is written, so that `withdraw` also removes an unconfirmed key.
-        self._lease = _parse(await post("/v3/lease/grant", {"TTL": str(self._ttl)}), _Lease).id
+        response = await post("/v3/lease/grant", {"TTL": str(self._ttl)})
+        self._lease = _parse(response, _Lease).id
         if not self._lease:  # A key without a lease would never expire.
-            raise EtcdError("the response has no lease; is this etcd?")
+            raise EtcdError(f"the response has no lease: {quoted(str(response))}")
         return self._lease
 
     async def _entries(self, post: Post) -> list[_Entry]:
@@ -113,7 +114,7 @@ def _parse(response: object, kind: type[T]) -> T:
     try:
         return msgspec.convert(response, kind, strict=False)  # etcd sends its integers as text.
     except msgspec.ValidationError as error:
-        raise EtcdError(f"the response is malformed ({error}); is this etcd?") from error
+        raise EtcdError(f"the response is malformed ({error}): {quoted(str(response))}") from error
 
 
 def _text(data: bytes) -> str:

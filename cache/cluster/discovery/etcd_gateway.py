@@ -25,6 +25,7 @@ REQUEST_TIMEOUT: Final = 1.0
 """Seconds for one request, before the next server is tried."""
 
 RESPONSE_BYTES_MAX: Final = 16 * 1024 * 1024
+QUOTE_LENGTH_MAX: Final = 300
 
 Json = dict[str, Any]  # Any: JSON
 Post = Callable[[str, Json], Awaitable[Json]]
@@ -102,9 +103,11 @@ class EtcdGateway:
             except _RejectedError:
                 raise
             except (OSError, TimeoutError) as error:
-                failures.append(f"{endpoint}: {error!r}")
+                failures.append(
+                    str(error) if isinstance(error, EtcdError) else f"{endpoint}: {error!r}"
+                )
                 self._current = (self._current + 1) % len(self._endpoints)
-        raise EtcdError(f"no etcd server responds: {'; '.join(failures)}")
+        raise EtcdError(f"no etcd server gives a usable answer: {'; '.join(failures)}")
 
     async def _request_one(
         self, session: ClientSession, endpoint: str, path: str, request: Json
@@ -136,26 +139,32 @@ class EtcdGateway:
                     if len(body) > RESPONSE_BYTES_MAX:
                         raise EtcdError(f"{url}: the response is over {RESPONSE_BYTES_MAX} bytes")
         except aiohttp.ClientError as error:
-            raise EtcdError(f"{error!r}") from error
+            raise EtcdError(f"{url}: {error!r}") from error
         if 400 <= response.status < 500:
             # The token may have expired (401), or predate a change of any user or role (400).
             self._token = None
-        content = _parse(url, body)
-        if response.status != 200:
-            said = content.get("error") or content.get("message")
-            kind = _RejectedError if response.status < 500 else EtcdError
-            raise kind(f"{url}: {response.status} {said}")
-        return content
+        content = _parse(body)
+        if content is not None and response.status == 200:
+            return content
+        answer = quoted(body.decode("utf-8", "replace"))
+        if content is None:  # Another server may answer better, so this is no rejection.
+            raise EtcdError(f"{url}: {response.status} {answer}")
+        kind = _RejectedError if response.status < 500 else EtcdError
+        said = content.get("error") or content.get("message") or answer
+        raise kind(f"{url}: {response.status} {said}")
 
 
-def _parse(url: str, body: bytearray) -> Json:
+def _parse(body: bytearray) -> Json | None:
     try:
         response = json.loads(body)
-    except (ValueError, RecursionError) as error:
-        raise EtcdError(f"{url}: the response is not JSON; is this etcd?") from error
-    if not isinstance(response, dict):
-        raise EtcdError(f"{url}: the response is not a JSON object; is this etcd?")
-    return response
+    except (ValueError, RecursionError):
+        return None
+    return response if isinstance(response, dict) else None
+
+
+def quoted(answer: str) -> str:
+    """Return the start of an answer, with control characters escaped."""
+    return repr(answer[:QUOTE_LENGTH_MAX].strip() + "…" * (len(answer) > QUOTE_LENGTH_MAX))
 
 
 class _Resolver:

@@ -229,6 +229,19 @@ async def test_over_tls_without_trust_nothing_is_registered(
         assert 0 == await locked.key_count()
 
 
+async def test_the_refusal_of_a_common_name_is_quoted(
+    locked: Etcd, tmp_path: Path, authority: trustme.CA, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With authentication, etcd's gateway refuses such a certificate in plain text."""
+    await locked.ask("/v3/auth/user/add", {"name": "root", "password": "password"})
+    await locked.ask("/v3/auth/role/add", {"name": "root"})
+    await locked.ask("/v3/auth/user/grant", {"user": "root", "role": "root"})
+    await locked.ask("/v3/auth/enable", {})
+
+    async with node(locked, **issue(authority, authority, tmp_path / "client", "root")):
+        assert "400 'CommonName of client" in caplog.text
+
+
 async def test_a_key_of_another_certificate_is_an_error_at_the_start(tmp_path: Path) -> None:
     """Before anything is asked."""
     ours, other = (issue(trustme.CA(), trustme.CA(), tmp_path / name) for name in ("a", "b"))

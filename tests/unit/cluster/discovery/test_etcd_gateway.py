@@ -44,3 +44,27 @@ async def test_a_refused_token_is_replaced(status: int) -> None:
                 await ask("/v3/kv/range", {})
 
             assert {} == await ask("/v3/kv/range", {})
+
+
+@pytest.mark.parametrize(
+    ("status", "text", "quote"),
+    [
+        (404, "page\nnot found\n", r"404 'page\nnot found'"),
+        (200, "[1]", "200 '[1]'"),
+        (503, '{"why": "busy"}', """503 '{"why": "busy"}'"""),
+        (502, "x" * 10_000, f"502 '{'x' * 300}…'"),
+    ],
+    ids=["text", "list", "other fields", "long"],
+)
+async def test_an_unusable_answer_is_quoted(status: int, text: str, quote: str) -> None:
+    async def serve(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=status, text=text)
+
+    async with (
+        RawTestServer(serve) as server,
+        EtcdGateway([f"http://127.0.0.1:{server.port}"]).session() as ask,
+    ):
+        with pytest.raises(EtcdError) as raised:
+            await ask("/v3/kv/range", {})
+
+    assert str(raised.value).endswith(quote)
