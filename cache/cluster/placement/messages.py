@@ -57,6 +57,8 @@ class Report(WireMessage, frozen=True, tag=31):
     healed: tuple[Partition, ...] = ()
     was_courted: bool = False
     """Whether an outsider has begun a round here and not ended it. Its side may go on from this table."""
+    is_founder: bool = False
+    """Whether its cluster has begun empty with it, so recently that a stopped one may still be starting."""
 
 
 class Store(WireMessage, frozen=True, tag=32):

@@ -107,16 +107,45 @@ def judge(survey: Survey) -> Verdict | Refusal:
     """Return whether the members of a survey may serve."""
     heads = _heads(survey)
     ranked = []
-    for head in heads:
+    for head in (contenders := _contenders(heads, survey)):
         if (rivals := _rivals_if_quorate(head, survey)) is not None:
             votes = sum(survey.vote_of(seat) is not None for seat in head.voters)
             ranked.append(((votes > 0, not rivals, votes, -head.branch), head, rivals))
     if not ranked:
-        return _without_quorum(heads, survey)
+        return _without_quorum(contenders, survey)
     _, base, rivals = max(ranked, key=lambda one: one[0])
     serving = {one.table_id for one in survey.reports.values() if one.is_serving}
-    forks = (one for one in heads if one is not base and (one.parted_at(base) or one.id in serving))
+    # A cluster that has stopped cannot tell whether another one has served since.
+    forks = (
+        one
+        for one in heads
+        if one is not base and (one.parted_at(base) or one.id in serving or not _runs(base, survey))
+    )
     return Verdict(base, tuple(forks), rivals)
+
+
+def _runs(table: Table, survey: Survey) -> bool:
+    return any(map(survey.vote_of, table.voters))
+
+
+def _contenders(heads: list[Table], survey: Survey) -> list[Table]:
+    """Return the tables that the side may go on from. A new cluster makes way for one that is returning."""
+    founded = [one.table for one in survey.reports.values() if one.is_founder and one.table]
+    others = [head for head in heads if not any(map(head.is_related_to, founded))]
+    is_returning = all(
+        not _runs(head, survey)
+        and all(
+            survey.heir_of(seat, head) or _is_awaited(seat, survey)
+            for voters in _electorates(head, survey)
+            for seat in _who_may_know(voters, head, has_votes=False)
+        )
+        for head in others
+    )
+    return others if others and is_returning else heads
+
+
+def _is_awaited(seat: Seat, survey: Survey) -> bool:
+    return survey.may_return(seat) and not survey.is_unlisted(seat)
 
 
 def _heads(survey: Survey) -> list[Table]:
@@ -210,11 +239,7 @@ def _without_quorum(heads: list[Table], survey: Survey) -> Verdict | Refusal:
         is_slow |= votes > 0 and not _are_lost(silent, survey)
         has_votes = all(any(map(survey.vote_of, one)) for one in electorates)
         for seat in _who_may_know(tuple(voters.values()), table, has_votes):
-            if (
-                not survey.heir_of(seat, table)
-                and survey.may_return(seat)
-                and not survey.is_unlisted(seat)
-            ):
+            if not survey.heir_of(seat, table) and _is_awaited(seat, survey):
                 missing[seat.address] = seat
     if is_slow:
         return Refusal(None)

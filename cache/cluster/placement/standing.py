@@ -12,7 +12,7 @@ import math
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.placement.messages import Commit, Gather, Report, Store
 from cache.cluster.placement.table import Seat, Table
-from cache.cluster.placement.timing import CONFIRMED, DRIFT, Timing
+from cache.cluster.placement.timing import ABSENCE, CONFIRMED, DRIFT, Timing
 
 
 class Standing:
@@ -45,7 +45,7 @@ class Standing:
         self._witnessed: dict[MemberId, None] = {}
         self._is_courted = False
         self._seen_at = now
-        self._stalled_at = -math.inf
+        self._stalled_at = self._founded_at = -math.inf
 
     def tick(self, now: float) -> None:
         """Notice a pause. Call it often."""
@@ -77,6 +77,7 @@ class Standing:
             self._stalled_at > self.committed_at,
             tuple(self._witnessed),
             was_courted=was_courted,
+            is_founder=now - self._founded_at < ABSENCE,
         )
 
     def store(self, message: Store, now: float) -> float | None:
@@ -105,6 +106,8 @@ class Standing:
             return True
         if self.stored is None or self.stored.id != message.table_id:
             return False
+        if not self.is_effective and not self.stored.ancestors:
+            self._founded_at = self.gathered_at
         self.is_effective, self.refusal, self.committed_at = True, None, self.gathered_at
         self.effective = self.stored if self._me in self.stored.present else None
         self._confirmed_until, self._is_courted = self.gathered_at + CONFIRMED, False

@@ -154,16 +154,16 @@ class Healer:
             }.values():
                 if lost not in taken:
                     self._replicas.run(NoteGap(shard_at(lost.spot), lost.name, lost.last))
-            self._adopt(one for one in theirs if mark_of(one) in held)
+            self._adopt(theirs, held)
             self._count(theirs, taken, held.intersection(dropped))
         self._done[lead] = healings
 
-    def _adopt(self, contested: Iterable[Change]) -> None:
+    def _adopt(self, theirs: Iterable[Change], held: Collection[Mark]) -> None:
         """Keep the later of two queued writes of a key, and the longer of two holds of a lock."""
-        for one in contested:
+        for one in theirs:
             if not isinstance(one, RecordChange) or one.value is None:
                 continue
-            if one.name.startswith(PENDING):
+            if one.name.startswith(PENDING) and mark_of(one) in held:
                 at = locate_in_cluster(one.name.removeprefix(PENDING), one.key)
                 self._replicas.run(Adopt(at, one.value))
             elif one.name.startswith(LOCKS):

@@ -6,8 +6,9 @@ import itertools
 import pytest
 
 from cache import UnavailableError
-from cache.cluster import ClusterConfig, Node
-from tests.integration.inside import close, keys_of, node_of
+from cache.cluster import ClusterConfig, Node, StoreConfig
+from cache.testing import RecordingStore
+from tests.integration.inside import close, keys_of, node_of, run_on
 from tests.integration.simulated import simulated
 
 KEYS = {f"key-{number}": number for number in range(200)}
@@ -57,6 +58,68 @@ async def test_a_host_that_missed_a_run_and_starts_first_serves_nothing_deleted(
     for index in range(2):
         await close(cluster, index)
     assert await _start_in_order(cluster, [2, 0, 1], peers) == [{}] * 3
+
+
+async def _stop_all_and_start_a_new_host(cluster, **settings):
+    """Return the peers with that host, which has deleted one key and replaced another."""
+    peers = _peers(cluster)
+    await cluster.member(0).map("users").set_many(KEYS)
+    for member in cluster.members:
+        await close(cluster, member.index)
+    new = await cluster.add_member(peers=peers, **settings)
+    await new.map("users").delete("key-0")
+    await new.map("users").set("key-1", "new")
+    return (*peers, new.address)
+
+
+@pytest.mark.parametrize("gap", [0, 8])
+@simulated(size=3, partition_count=6, data_dir="kept")
+async def test_a_new_host_that_starts_first_costs_only_the_keys_that_it_has_written(cluster, gap):
+    peers = await _stop_all_and_start_a_new_host(cluster)
+    others = dict(list(KEYS.items())[2:])
+    assert await _start_in_order(cluster, [2, 0, 1], peers, gap) == [others] * 3
+    assert await cluster.member(3).map("users").get_many(list(KEYS)) == others
+
+
+@simulated(size=2, partition_count=6, data_dir="kept")
+async def test_a_new_host_that_starts_first_keeps_its_locks(cluster):
+    peers = await _stop_all_and_start_a_new_host(cluster)
+    lock = await run_on(cluster, 2, lambda: node_of(cluster, 2).map("users").lock("pay", lease=60))
+    await run_on(cluster, 2, lock.acquire)
+    await _start_in_order(cluster, [0, 1], peers)
+    await cluster.wait_for_convergence(3)
+    assert await run_on(cluster, 0, lambda: node_of(cluster, 0).map("users").lock("pay").locked())
+
+
+@simulated(size=2, partition_count=6, data_dir="kept")
+async def test_a_new_host_that_starts_first_keeps_its_queued_writes(cluster):
+    (database := RecordingStore()).is_down = True
+    peers = await _stop_all_and_start_a_new_host(
+        cluster, stores={"orders": StoreConfig(store=database, write="behind")}
+    )
+    await cluster.member(2).map("orders").set_many(orders := dict.fromkeys(range(20), 1))
+    await _start_in_order(cluster, [0, 1], peers)
+    await cluster.wait_for_convergence(3)
+    database.is_down = False
+    await cluster.sleep(60)
+    assert database.rows == orders
+
+
+@pytest.mark.parametrize(("pause", "order"), [(35, [0, 1]), (0, [0])], ids=["late", "incomplete"])
+@simulated(size=2, partition_count=6, data_dir="kept")
+async def test_a_new_host_goes_on_unless_all_others_return_in_time(cluster, pause, order):
+    began_at, peers = cluster.now(), await _stop_all_and_start_a_new_host(cluster)
+    await cluster.sleep(pause)
+    assert await _start_in_order(cluster, order, peers) == [{"key-1": "new"}] * len(order)
+    assert cluster.now() - began_at < 45
+
+
+@simulated(size=2, partition_count=6, data_dir="kept")
+async def test_a_stopped_cluster_serves_nothing_that_another_stopped_one_has_deleted(cluster):
+    peers = await _stop_all_and_start_a_new_host(cluster)
+    await close(cluster, 2)
+    for found in await _start_in_order(cluster, [2, 0, 1], peers):
+        assert found.keys().isdisjoint(["key-0", "key-1"])
 
 
 @simulated(size=3, partition_count=12, data_dir="kept")
