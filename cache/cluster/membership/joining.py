@@ -332,10 +332,12 @@ class Joiner:
 
 
 def _check_not_rejected(responses: Sequence[Reply | CacheError]) -> None:
-    """Raise the first `JoinRefusedError` among the responses."""
+    """Raise the first `JoinRefusedError` among the responses. Starting anyway would make two clusters."""
     for response in responses:
         if isinstance(response, JoinRefusedError):
-            raise response
+            raise JoinRefusedError(
+                f"{response}. If that member is the wrong one of the two, correct or stop it"
+            ) from response
 
 
 def _live_members(responses: Sequence[PushPull]) -> list[Member]:

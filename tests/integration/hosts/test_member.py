@@ -267,6 +267,25 @@ def test_a_wrong_secret_is_the_error_of_the_start(hosts, start):
         start(second.url, environment={"CACHE_SECRET": "another secret"})
 
 
+def test_a_wrong_host_that_starts_first_is_named_and_leaves_no_trace(hosts, start):
+    wrong, right = hosts(2)
+    (worker,) = start(wrong.url, environment={"CACHE_SECRET": "another secret"})
+
+    with opened(right.url) as shop:
+        with pytest.raises(
+            JoinRefusedError, match=f"{wrong.address}: secret .* correct or stop it"
+        ):
+            shop.start()
+
+        worker.kill()
+        member = wrong.kill_member()
+        until(lambda: not is_running(member))
+        shop.start()
+        shop.set("a", 1)
+
+        assert start(wrong.url)[0].get("a") == 1
+
+
 def test_hosts_need_a_secret_of_their_own(host):
     url = host.url.replace("secret_env=CACHE_SECRET&", "")
 
