@@ -26,6 +26,11 @@ def member_pid(folder):
     return next((card.pid for card in cards if card and card.state == "serving"), None)
 
 
+def has_workers(folder):
+    """Return whether a process keeps a member whose files are below `folder`."""
+    return any(one.has_workers() for one in _members(folder))
+
+
 def end_members(folder):
     """Kill the members whose files are below `folder`. End their workers first."""
 

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from cache import SyncCache
+from tests.docs.documented import ROOT
 from tests.integration.host.test_servers import (
     CELERY_TASKS,
     DJANGO_SITE,
@@ -18,10 +19,12 @@ from tests.integration.host.test_servers import (
     UWSGI,
     WORKERS,
     Site,
+    is_running,
     running,
 )
 from tests.integration.host.workers import until
 from tests.integration.hosts.conftest import is_settled
+from tests.integration.hosts.members import has_workers
 
 pytestmark = [
     pytest.mark.processes,
@@ -32,6 +35,8 @@ UVICORN = (
     f"uvicorn --fd {{fd}} --workers {WORKERS} --no-access-log asgi_site:app"
     " --timeout-worker-healthcheck 50"  # On a busy machine, the import outlasts the default.
 )
+
+OPEN_AT_IMPORT = 'import django.core.cache; django.core.cache.caches["default"]'
 
 ASGI_SITE = """
 import os, cache
@@ -87,6 +92,26 @@ def test_one_member_outlives_the_kills_reloads_and_restarts_of_a_server(host, co
             site.check()
 
     assert host.member() == member
+
+
+def test_the_documented_line_keeps_the_member_of_a_django_site_without_requests(host):
+    assert f"`{OPEN_AT_IMPORT}`" in (ROOT / "docs/several_hosts.md").read_text()
+    with ExitStack() as stack:
+        site = site_of(host, stack, OPEN_AT_IMPORT)
+        with site.served_by(GUNICORN) as master:
+            with site.under_load():
+                old = site.workers()
+            master.send_signal(signal.SIGHUP)
+            until(lambda: not any(map(is_running, old)))
+
+            until(lambda: has_workers(host.folder))
+
+        until(lambda: not has_workers(host.folder))
+        member = host.kill_member()
+        until(lambda: not is_running(member))
+        with site.served_by(GUNICORN):
+            host.member(other_than=member)
+            site.check()
 
 
 def test_the_pool_of_celery_shares_one_member(host):
