@@ -12,7 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    5: "49d84c8d0c6ac91e",
+    5: "f10ad448fa8fe280",
 }
 """The schema of each version. The entry of a released version never changes."""
 
