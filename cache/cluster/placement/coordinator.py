@@ -128,7 +128,8 @@ class Coordinator:
         if isinstance(verdict, Refusal):
             self._failing_since = min(self._failing_since, began_at)
             if verdict.reason is not None:
-                await self._ask(addresses, replace(commit, refusal=verdict.reason))
+                commit = replace(commit, refusal=verdict.reason, has_founder=verdict.has_founder)
+                await self._ask(addresses, commit)
             return False
         offset = max(offsets[one] for one in _timekeepers(verdict, survey, self._me))
         table_id = version << NONCE_BITS | self._rng.getrandbits(NONCE_BITS)

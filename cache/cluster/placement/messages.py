@@ -59,6 +59,8 @@ class Report(WireMessage, frozen=True, tag=31):
     """Whether an outsider has begun a round here and not ended it. Its side may go on from this table."""
     is_founder: bool = False
     """Whether its cluster has begun empty with it, so recently that a stopped one may still be starting."""
+    has_met_founder: bool = False
+    """Whether a new cluster has waited with it since its last table took effect."""
 
 
 class Store(WireMessage, frozen=True, tag=32):
@@ -84,6 +86,8 @@ class Commit(WireMessage, frozen=True, tag=34):
     coordinator: MemberId
     table_id: Number
     refusal: str | None = None
+    has_founder: bool = False
+    """With a refusal: whether a new cluster waits for a stopped one."""
 
 
 class Nudge(WireMessage, frozen=True, tag=35):

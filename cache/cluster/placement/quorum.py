@@ -8,7 +8,7 @@ votes, or with half. Members that have restarted go on only together with everyb
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from cache.cluster.ids import Address, MemberId
@@ -101,18 +101,27 @@ class Refusal:
 
     reason: str | None
     """None while the missing members may only be slow."""
+    has_founder: bool = False
+    """Whether a new cluster waits for a stopped one."""
 
 
 def judge(survey: Survey) -> Verdict | Refusal:
     """Return whether the members of a survey may serve."""
     heads = _heads(survey)
-    ranked = []
-    for head in (contenders := _contenders(heads, survey)):
+    returning, ranked = _returning(heads, survey), []
+    # A stopped cluster that has met a new one cannot go on without the writes of that.
+    is_outdated = any(one.has_met_founder for one in survey.reports.values())
+    for head in returning or [one for one in heads if not is_outdated or _runs(one, survey)]:
         if (rivals := _rivals_if_quorate(head, survey)) is not None:
             votes = sum(survey.vote_of(seat) is not None for seat in head.voters)
             ranked.append(((votes > 0, not rivals, votes, -head.branch), head, rivals))
     if not ranked:
-        return _without_quorum(contenders, survey)
+        outcome = _without_quorum(returning or heads, survey)
+        return (
+            replace(outcome, has_founder=bool(returning))
+            if isinstance(outcome, Refusal)
+            else outcome
+        )
     _, base, rivals = max(ranked, key=lambda one: one[0])
     serving = {one.table_id for one in survey.reports.values() if one.is_serving}
     # A cluster that has stopped cannot tell whether another one has served since.
@@ -128,8 +137,8 @@ def _runs(table: Table, survey: Survey) -> bool:
     return any(map(survey.vote_of, table.voters))
 
 
-def _contenders(heads: list[Table], survey: Survey) -> list[Table]:
-    """Return the tables that the side may go on from. A new cluster makes way for one that is returning."""
+def _returning(heads: list[Table], survey: Survey) -> list[Table]:
+    """Return the tables of the stopped clusters for which a new one makes way, because they may return."""
     founded = [one.table for one in survey.reports.values() if one.is_founder and one.table]
     others = [head for head in heads if not any(map(head.is_related_to, founded))]
     is_returning = all(
@@ -141,7 +150,7 @@ def _contenders(heads: list[Table], survey: Survey) -> list[Table]:
         )
         for head in others
     )
-    return others if others and is_returning else heads
+    return others if founded and is_returning else []
 
 
 def _is_awaited(seat: Seat, survey: Survey) -> bool:

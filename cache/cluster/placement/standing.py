@@ -43,7 +43,7 @@ class Standing:
         self._granted = dict.fromkeys(earlier, now + timing.lease)
         self._held: dict[MemberId, float] = {}
         self._witnessed: dict[MemberId, None] = {}
-        self._is_courted = False
+        self._is_courted = self._has_met_founder = False
         self._seen_at = now
         self._stalled_at = self._founded_at = -math.inf
 
@@ -78,6 +78,7 @@ class Standing:
             tuple(self._witnessed),
             was_courted=was_courted,
             is_founder=now - self._founded_at < ABSENCE,
+            has_met_founder=self._has_met_founder,
         )
 
     def store(self, message: Store, now: float) -> float | None:
@@ -103,6 +104,7 @@ class Standing:
             return False
         if message.refusal is not None:
             self.refusal, self._confirmed_until = message.refusal, -math.inf
+            self._has_met_founder |= message.has_founder
             return True
         if self.stored is None or self.stored.id != message.table_id:
             return False
@@ -111,7 +113,7 @@ class Standing:
         self.is_effective, self.refusal, self.committed_at = True, None, self.gathered_at
         self.effective = self.stored if self._me in self.stored.present else None
         self._confirmed_until, self._is_courted = self.gathered_at + CONFIRMED, False
-        present = self.stored.present
+        self._has_met_founder, present = False, self.stored.present
         self._held = {member: until for member, until in self._held.items() if member in present}
         self._witnessed = {member: None for member in self._witnessed if member in present}
         return True

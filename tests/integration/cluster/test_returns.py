@@ -115,6 +115,15 @@ async def test_a_new_host_goes_on_unless_all_others_return_in_time(cluster, paus
 
 
 @simulated(size=2, partition_count=6, data_dir="kept")
+async def test_the_others_begin_empty_if_a_new_host_is_lost_while_it_waits_for_them(cluster):
+    peers = await _stop_all_and_start_a_new_host(cluster)
+    starting = asyncio.ensure_future(_start_in_order(cluster, [0, 1], peers, gap=10))
+    await cluster.sleep(5)
+    await cluster.kill(2)
+    assert await starting == [{}, {}]
+
+
+@simulated(size=2, partition_count=6, data_dir="kept")
 async def test_a_stopped_cluster_serves_nothing_that_another_stopped_one_has_deleted(cluster):
     peers = await _stop_all_and_start_a_new_host(cluster)
     await close(cluster, 2)

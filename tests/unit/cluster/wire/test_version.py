@@ -12,7 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    5: "f10ad448fa8fe280",
+    5: "0839e6d68aaeebfa",
 }
 """The schema of each version. The entry of a released version never changes."""
 
