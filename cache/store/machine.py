@@ -12,6 +12,10 @@ TEMPORARY: Final = Path("/tmp")  # noqa: S108
 SHARED_MEMORY_MIN: Final = 1 << 30
 """Docker gives a container 64 MiB, which is too little for a cache."""
 
+NETWORK_FILE_SYSTEMS: Final = frozenset(
+    {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "fuse.sshfs"}
+)
+
 
 def _text(path: str | Path) -> str:
     try:
@@ -64,8 +68,13 @@ def free_bytes(folder: Path) -> int:
 
 def is_in_memory(folder: Path) -> bool:
     """Return whether the files of a folder never reach a disk, apart from swap."""
+    return file_system(folder) in ("tmpfs", "ramfs")
+
+
+def file_system(folder: Path) -> str:
+    """Return the type of a folder's file system; empty if the system does not tell."""
     device = folder.stat().st_dev
     number = f"{os.major(device)}:{os.minor(device)}"
     mounts = _text("/proc/self/mountinfo").splitlines()
-    kinds = [line.partition(" - ")[2].split()[0] for line in mounts if line.split()[2] == number]
-    return bool({"tmpfs", "ramfs"} & set(kinds))
+    kinds = (line.partition(" - ")[2].split()[0] for line in mounts if line.split()[2] == number)
+    return next(kinds, "")

@@ -17,20 +17,19 @@ from random import Random
 from typing import Any, Final
 
 from cache.clock import SystemClock
-from cache.cluster.consistent import shared_log, shared_replica
+from cache.cluster.consistent import host_file, host_replica
 from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.consistent.shared_group import SharedGroup
+from cache.cluster.consistent.host_group import HostGroup
 from cache.cluster.scope import Scope
 from cache.errors import CacheError, RejectedError
 from cache.testing.history import Outcome, Recorder
 from tests.unit.cluster.consistent.groups import pause
 
 SESSION_TTL: Final = 1.0
-FILE_BYTES: Final = 20_000
+FILE_BYTES: Final = 10_000
 """Many files: their change is what is delicate."""
 
-CALLS: Final = frozenset({"open", "write", "pread", "link", "listdir", "close", "fstat", "utime"})
+CALLS: Final = frozenset({"open", "pread", "pwrite", "close", "fstat"})
 
 
 class Stopping:
@@ -100,12 +99,10 @@ async def hold(grid: Consistent, recorder: Recorder, rng: Random) -> None:
 async def live(folder: Path, number: int) -> None:
     """Use the log until the process is killed."""
     scope, clock, rng = Scope("test"), SystemClock(), Random(number)
-    group = SharedGroup(
+    group = HostGroup(
         "main",
         folder / "app" / "log",
-        ConsistentMachine(),
         ttl=SESSION_TTL,
-        boot="boot",
         clock=clock,
         scope=scope,
     )
@@ -117,12 +114,12 @@ async def live(folder: Path, number: int) -> None:
 
 def main(folder: Path) -> None:
     """Start what is asked for."""
-    shared_replica.FILE_BYTES_MAX = FILE_BYTES  # type: ignore[misc]
+    host_replica.LOG_BYTES_MAX = FILE_BYTES  # type: ignore[misc]
     for line in sys.stdin:
         number, stop_at = map(int, line.split())
         if (pid := os.fork()) == 0:
             if stop_at:
-                vars(shared_log)["os"] = Stopping(stop_at)
+                vars(host_file)["os"] = Stopping(stop_at)
             try:
                 asyncio.run(live(folder, number))
             finally:

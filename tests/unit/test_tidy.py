@@ -40,6 +40,7 @@ USE_THE_CLUSTER: Final = tuple(
         "testing",
         "upgrades.first_cluster",
         "upgrades.messages",
+        "upgrades.shared_log",
     )
 )
 """The only modules that may import from `cache.cluster`."""
@@ -93,9 +94,8 @@ PURE: Final = (
     "cache.keys",
     "cache.decorator.keys",
     "cache.decorator.policy",
-    "cache.cluster.consistent.frames",
+    "cache.durable.host.frames",
     "cache.cluster.consistent.machine",
-    "cache.cluster.consistent.shared_state",
     "cache.cluster.consistent.state",
     "cache.cluster.ids",
     "cache.cluster.membership.broadcasts",

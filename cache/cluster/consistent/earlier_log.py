@@ -6,11 +6,8 @@ and ids would restart unnoticed.
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import socket
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,10 +17,10 @@ from cache.cluster.discovery.hosts import host_link, name_of
 from cache.cluster.raft.founding import group_count
 from cache.cluster.transport.names import is_name
 from cache.errors import ConfigError, UnavailableError
-from cache.file_locks import lock_file, unlock_file
 from cache.file_owners import make_folders
 from cache.logs import GuardedLogger
 from cache.store.private import make_private_folder
+from cache.upgrades.shared_log import move_shared_log
 
 if TYPE_CHECKING:
     from cache.cluster.discovery.siblings import Siblings
@@ -35,9 +32,6 @@ RAFT_USED: Final = "raft.used"
 
 The host's store proves nothing, because it exists even if it is never used.
 """
-
-MOVE_TIMEOUT: Final = 5.0
-MOVE_POLL_INTERVAL: Final = 0.005
 
 
 def reject_other_groups(folder: Path, name: str) -> None:
@@ -137,38 +131,12 @@ def claim_host_log(folder: Path, root: Path, siblings: Siblings, data_dir: str |
         make_private_folder(earlier_link.parent)
         links.append(earlier_link)
         reject_earlier_log(earlier, (), "", has_vote=False)
-        _move_log(earlier, folder, earlier_link)
+        move_shared_log(earlier, folder)
     reject_earlier_log(folder, (), "", has_vote=False)
     for link in links:  # A process that is refused must leave no link.
         _reject_other_target(folder, link)
     for link in links:
         reject_other_folder(folder, link)
-
-
-def _move_log(earlier: Path, folder: Path, link: Path) -> None:
-    """Move a log, maybe to another file system. After a failure, `link` still leads to all of it."""
-    if not any(earlier.glob("main*.[0-9]*")) or (folder.exists() and folder.samefile(earlier)):
-        return
-    descriptor = os.open(folder.parent, os.O_RDONLY)
-    try:
-        deadline = time.monotonic() + MOVE_TIMEOUT
-        while not lock_file(descriptor):
-            if time.monotonic() > deadline:
-                raise UnavailableError(
-                    f"another process is moving {earlier} to {folder}; try again"
-                )
-            time.sleep(MOVE_POLL_INTERVAL)
-        if earlier.exists() and not folder.exists():
-            draft = folder.with_name(f"{folder.name}-new")
-            shutil.rmtree(draft, ignore_errors=True)
-            shutil.copytree(earlier, draft)
-            draft.rename(folder)
-            shutil.rmtree(earlier)
-            if not link.exists():
-                link.unlink(missing_ok=True)
-    finally:
-        unlock_file(descriptor)  # A forked child may have the descriptor, too.
-        os.close(descriptor)
 
 
 def claim_raft_log(

@@ -31,7 +31,7 @@ class ConsistentElection:
     Guarantees:
         Consistency: linearizable. At most one candidate is elected at a time, in the order of the campaigns.
         An ack means: a Raft majority has the result, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition: an isolated leader notices its loss before the next one is elected.
         Under pause: a stalled leader may continue after its successor was elected. Only the fencing token
             protects against that, so pass it to every resource that the leader writes to.

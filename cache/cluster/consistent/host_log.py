@@ -8,14 +8,13 @@ from pathlib import Path
 from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.earlier_log import claim_host_log
+from cache.cluster.consistent.host_group import HostGroup
 from cache.cluster.consistent.loop_groups import LoopGroups
-from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.consistent.shared_group import SharedGroup
-from cache.cluster.discovery.siblings import Siblings, host_label
+from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.raft.status import GroupInfo
 
 
-class HostLog(LoopGroups[SharedGroup]):
+class HostLog(LoopGroups[HostGroup]):
     """The groups of the shared log.
 
     Args:
@@ -31,14 +30,12 @@ class HostLog(LoopGroups[SharedGroup]):
         claim = partial(claim_host_log, self._folder, root, siblings, config.data_dir)
         super().__init__(config, SystemClock(), claim)
 
-    def _make_group(self, name: str) -> SharedGroup:
-        return SharedGroup(
+    def _make_group(self, name: str) -> HostGroup:
+        return HostGroup(
             name,
             self._folder,
-            ConsistentMachine(),
             ttl=self.config.consistent.session_ttl,
             timeout=self.config.operation_timeout,
-            boot=host_label(),
             clock=self._clock,
             scope=self._scope,
             guard=self._guard,

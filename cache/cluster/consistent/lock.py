@@ -19,7 +19,7 @@ class ConsistentLock:
     Guarantees:
         Consistency: linearizable. The group grants the lock to one request at a time, in log order.
         An ack means: a Raft majority has the grant, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition: the side with a majority of the voters serves. A holder on the other side sets
             `token.lost` when the group has confirmed nothing for `session_ttl` on the holder's clock. Only
             after that does the next waiter get the lock.

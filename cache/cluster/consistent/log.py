@@ -57,7 +57,7 @@ class ConsistentLog(Generic[V]):
     Guarantees:
         Consistency: linearizable. Offsets have no gaps; all readers see the same records in the same order.
         An ack means: a Raft majority has the record, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition, under pause, clocks: see `ConsistentRegister`. After `IndeterminateError` the record
             may be in the log once, so calling again may append it twice.
         Retention: an append removes the oldest records beyond its `entries_max` or `bytes_max`, but never

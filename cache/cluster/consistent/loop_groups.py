@@ -23,14 +23,14 @@ from cache.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.cluster.consistent.caller import GroupCaller
-    from cache.cluster.consistent.shared_group import SharedGroup
+    from cache.cluster.consistent.host_group import HostGroup
 
 CLOSE_TIMEOUT: Final = 2.0
 """Seconds in which a group closes its session. Otherwise the session ends like that of a dead process."""
 
 POLL_INTERVAL: Final = 0.002
 
-G = TypeVar("G", "GroupCaller", "SharedGroup")
+G = TypeVar("G", "GroupCaller", "HostGroup")
 
 
 class LoopGroups(ABC, Generic[G]):

@@ -115,7 +115,7 @@ class ConsistentRegister(Generic[V]):
     Guarantees:
         Consistency: linearizable.
         An ack means: a Raft majority has the write, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition: the side with a majority of the voters serves; the other raises `NoQuorumError` or
             `OperationTimeoutError` within the deadline.
         Under pause: callers resend to other members the requests that a paused member does not respond to.
@@ -187,7 +187,7 @@ class ConsistentMap(Generic[V]):
         Consistency: linearizable, per key and across keys. `items` reads each page atomically, but different
             pages at different times.
         An ack means: a Raft majority has the write, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition, under pause, clocks, loss: see `ConsistentRegister`.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
 

@@ -28,7 +28,7 @@ class ConsistentCounter:
     Guarantees:
         Consistency: linearizable. An `add` that the library retries counts once.
         An ack means: a Raft majority has the change, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition, under pause, clocks, loss: see `ConsistentRegister`. After `IndeterminateError` the
             call may have counted, so calling again may count twice.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map, test_linearizability).
@@ -77,7 +77,7 @@ class ConsistentLatch:
     Guarantees:
         Consistency: linearizable. Once a caller has seen the latch open, it is open for all.
         An ack means: a Raft majority has the count, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition, under pause, clocks, loss: see `ConsistentRegister`. After `IndeterminateError` a
             `count_down` may have counted.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map).
@@ -131,7 +131,7 @@ class ConsistentIds:
             uses this handle's block, so the ids of different handles are not ordered. Ids can repeat if the
             group loses entries: after `give_up`, or on one host after a power cut or the loss of the folder.
         An ack means: a Raft majority has the block, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition, under pause, clocks: see `ConsistentRegister`; a handle keeps using its block.
         Loss is reported by: nothing. A discarded handle or a failed call leaves a gap.
         Tested by: tests/unit/cluster/consistent (test_structures, test_map).

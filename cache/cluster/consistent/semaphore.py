@@ -19,7 +19,7 @@ class ConsistentSemaphore:
         Consistency: linearizable. At most `permits` are held at a time. The group grants requests in log
             order, so a small request does not overtake a large one.
         An ack means: a Raft majority has the grant, fsynced with `data_dir`, else in memory.
-            Siblings without `peers` have it in their shared log, where a power cut can lose it.
+            Siblings without `peers` have flushed it to the log of their host.
         Under partition: the side with a majority of the voters serves. The permits of a node on the other
             side are released `session_ttl` after the split, when that node knows that it lost them.
         Under pause: a holder that stalls for longer than `session_ttl` may continue without its permits.

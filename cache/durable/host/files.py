@@ -21,9 +21,9 @@ from zlib import crc32
 
 import msgspec
 
-from cache.cluster.consistent.frames import MARK_BYTES, Frames, frame
 from cache.durable.grants import Grant
 from cache.durable.host.entries import JournalEntry
+from cache.durable.host.frames import MARK_BYTES, Frames, frame
 from cache.errors import CorruptStorageError, StorageMismatchError
 from cache.folders import sync_data, sync_folder
 

@@ -15,7 +15,6 @@ from typing import Final, TypeVar
 import msgspec
 
 from cache.clock import Clock
-from cache.cluster.consistent.shared_log import MOUNTS, NOT_LOCAL, file_system
 from cache.durable.claiming import ClaimingStore, View
 from cache.durable.grants import Claim, Grant
 from cache.durable.host import journal
@@ -27,6 +26,7 @@ from cache.errors import ConfigError, StorageError, StorageFailedError, StorageF
 from cache.folders import sync_folder
 from cache.forks import watch
 from cache.logs import GuardedLogger
+from cache.store.machine import NETWORK_FILE_SYSTEMS, file_system
 from cache.store.private import make_private_folder
 from cache.threads import in_thread, thread_pool
 
@@ -78,8 +78,7 @@ class HostStore(ClaimingStore):
             # The application may lack the right to list the parent.
             with suppress(PermissionError):
                 sync_folder(folder.parent)
-        mounts = MOUNTS.read_text("utf-8", "replace") if MOUNTS.exists() else ""
-        if (kind := file_system(mounts, self._folder.stat().st_dev)) in NOT_LOCAL:
+        if (kind := file_system(self._folder)) in NETWORK_FILE_SYSTEMS:
             raise ConfigError(
                 f"{self._folder} is on {kind}, where two processes may write to the same place; set"
                 " data_dir to a folder on a disk of this host"

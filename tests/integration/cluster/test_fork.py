@@ -60,16 +60,9 @@ import asyncio, os, sys, warnings
 warnings.simplefilter("ignore")
 from cache.cluster import ClusterConfig, Node, Siblings
 
-def watches_a_folder():
-    paths = [f"/proc/self/fd/{name}" for name in os.listdir("/proc/self/fd")]
-    return any("inotify" in os.path.realpath(path) for path in paths)
-
 async def main():
     async with Node(ClusterConfig(discovery=Siblings("shop", sys.argv[1]))) as node:
         await node.consistent.lock("held").acquire()
-        waiting = asyncio.create_task(node.consistent.lock("held").acquire())
-        while not watches_a_folder():
-            await asyncio.sleep(0)
         if os.fork() == 0:
             files = [os.open(os.devnull, os.O_WRONLY) for _ in range(50)]
             if os.fork() == 0:
@@ -78,7 +71,6 @@ async def main():
                 os.wait()
             os._exit(0)
         os.wait()
-        waiting.cancel()
 
 asyncio.run(main())
 """
@@ -138,9 +130,8 @@ def test_a_forked_child_refuses_and_its_parent_goes_on() -> None:
     assert "went on" not in refusals
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has inotify")
 def test_a_grandchild_keeps_the_files_that_the_child_has_opened(tmp_path: Path) -> None:
-    """One of them gets the number of the descriptor with which a waiting call watched the shared log."""
+    """One of them gets the number of a descriptor of the shared log."""
     run = subprocess.run(
         [sys.executable, "-c", GRANDCHILD, str(tmp_path)],
         capture_output=True,

@@ -32,6 +32,33 @@ with shop.consistent_lock("printer"):
     assert shop.consistent_lock("printer").locked()
 """
 
+FORKS = """
+import asyncio, ctypes, os, sys, threading, cache
+shop = cache.open(sys.argv[1])
+async def add(times):
+    for _ in range(times):
+        last = await shop.node.consistent.counter("seats").add()
+    return last
+loop = asyncio.new_event_loop()
+loop.run_until_complete(add(1))
+writer = threading.Thread(target=asyncio.run, args=(add(300),))
+has_hooks = sys.argv[2] == "hooks"
+if has_hooks:
+    writer.start()
+children = []
+for _ in range(3):
+    if not (child := (os.fork if has_hooks else ctypes.PyDLL(None).fork)()):
+        asyncio.run(add(100))
+        os._exit(0)
+    children.append(child)
+if not has_hooks:
+    writer.start()
+writer.join()
+assert [0, 0, 0] == [os.waitpid(child, 0)[1] for child in children]
+print(asyncio.run(add(1)), flush=True)
+os._exit(0)
+"""
+
 
 @contextmanager
 def holder(url, **variables):
@@ -104,6 +131,13 @@ async def test_a_blocking_and_an_async_caller_exclude_each_other(url):
 
 def test_a_forked_child_has_sessions_of_its_own(url):
     subprocess.run([sys.executable, "-W", "ignore", "-c", FORK, url], check=True)
+
+
+@pytest.mark.parametrize("kind", ["hooks", "no hooks, as in uWSGI"])
+def test_children_of_a_process_with_an_open_log_lose_no_write(url, kind):
+    command = [sys.executable, "-W", "ignore", "-c", FORKS, url, kind]
+
+    assert 602 == int(subprocess.check_output(command, timeout=60))
 
 
 async def test_another_data_dir_is_refused(url, tmp_path):

@@ -265,7 +265,7 @@ def _simulated_disk(world: World, log_bytes: int) -> Iterator[None]:
 
     with (
         mock.patch.object(host_store, "in_thread", in_thread),
-        mock.patch.object(host_store, "MOUNTS", Path("/none")),
+        mock.patch.object(host_store, "file_system", return_value=""),
         mock.patch.object(journal, "LOG_BYTES", log_bytes),
         mock.patch.object(files, "sync_data", int),
         mock.patch.object(os, "fsync", int),

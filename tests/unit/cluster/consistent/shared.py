@@ -1,12 +1,11 @@
 """A host's shared log on one simulated loop, which runs the scenes for replicas on real files.
 
-A loss truncates a record that a client writes. A kill empties the folder while it is in use.
+A loss fails a client's write, before or after it is in the file. A kill removes the folder in use.
 """
 
 from __future__ import annotations
 
 import errno
-import os
 import shutil
 import tempfile
 from collections import Counter
@@ -15,60 +14,56 @@ from random import Random
 from typing import Final
 
 from cache.clock import Clock
-from cache.cluster.consistent import shared_replica
-from cache.cluster.consistent.frames import frame
-from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.consistent.shared_group import SharedGroup
-from cache.cluster.consistent.shared_log import SharedLog
+from cache.cluster.consistent import host_replica
+from cache.cluster.consistent.host_file import BusyError
+from cache.cluster.consistent.host_group import HostGroup
+from cache.cluster.consistent.host_replica import HostReplica
 from cache.cluster.scope import Scope
 from cache.errors import OperationTimeoutError, UnavailableError
+from cache.store.machine import default_parent
 from tests.unit.cluster.consistent.groups import pause
 
-FILE_BYTES: Final = 4000
+FILE_BYTES: Final = 2000
 """Many files: their change is what is delicate."""
 
 
-class FaultyLog(SharedLog):
-    """A log on a disk that fails one client."""
+class FaultyReplica(HostReplica):
+    """A replica on a disk that fails one client."""
 
-    def __init__(self, folder: Path, name: str, host: SharedHost) -> None:
-        super().__init__(folder, name, "boot")
+    def __init__(self, host: SharedHost) -> None:
+        super().__init__("g", host.folder, host.clock)
         self._host = host
         self.is_cut = False
 
-    def append(self, record: bytes) -> None:
+    def append(self, operations):
         self._fail_if_cut()
         self._host.counts["appended"] += 1
         if self._host.loss and self._host.counts["appended"] % round(0.5 / self._host.loss) == 0:
             self._host.counts["lost"] += 1
-            assert self._file is not None
-            os.write(self._file, frame(self._mark, record)[: self._host.rng.randrange(len(record))])
-            raise OSError(errno.ENOSPC, "torn")
-        super().append(record)
+            if self._host.rng.random() < 0.5:
+                raise OSError(errno.ENOSPC, "full")
+            super().append(operations)
+            raise BusyError("the result was lost")
+        return super().append(operations)
 
-    def read(self) -> tuple[list[bytes | None], bool]:
+    def is_current(self) -> bool:
+        return not self.is_cut and super().is_current()
+
+    def catch_up(self) -> None:
         self._fail_if_cut()
-        return super().read()
+        super().catch_up()
 
     def _fail_if_cut(self) -> None:
         if self.is_cut:
             raise OSError(errno.EIO, "cut off")
 
 
-class SharedClient(SharedGroup):
+class SharedClient(HostGroup):
     """Implements `Client`, see there."""
 
     def __init__(self, host: SharedHost, *, ttl: float, timeout: float) -> None:
-        super().__init__(
-            "g",
-            host.folder,
-            ConsistentMachine(),
-            ttl=ttl,
-            boot="boot",
-            clock=host.clock,
-            scope=host.scope,
-        )
-        self._faulty = self._replica._log = FaultyLog(host.folder, "g", host)
+        super().__init__("g", host.folder, ttl=ttl, clock=host.clock, scope=host.scope)
+        self._faulty = self._replica = FaultyReplica(host)
         self.timeout = timeout
         self.command_count = 0
         self.lose_answers = 0
@@ -103,6 +98,7 @@ class SharedClient(SharedGroup):
 
     async def die(self) -> None:
         self._forked()  # The system closes its files, and nothing else happens.
+        self._replica.close()
 
 
 class SharedHost:
@@ -115,13 +111,15 @@ class SharedHost:
         self.counts: Counter[str] = Counter()
         self.loss = 0.0
         self.cut: set[str] = set()
-        self._root = Path(tempfile.mkdtemp())
+        self._clients: list[SharedClient] = []
+        self._root = Path(tempfile.mkdtemp(dir=default_parent()))  # In memory, flushes are free.
         self.folder = self._root / "app" / "consistent"
-        self._file_bytes = shared_replica.FILE_BYTES_MAX
-        shared_replica.FILE_BYTES_MAX = FILE_BYTES  # type: ignore[misc]
+        self._file_bytes = host_replica.LOG_BYTES_MAX
+        host_replica.LOG_BYTES_MAX = FILE_BYTES  # type: ignore[misc]
 
     def client(self, *, ttl: float = 5.0, timeout: float = 3.0) -> SharedClient:
-        return SharedClient(self, ttl=ttl, timeout=timeout)
+        self._clients.append(SharedClient(self, ttl=ttl, timeout=timeout))
+        return self._clients[-1]
 
     def leader(self) -> str | None:
         return None
@@ -135,5 +133,7 @@ class SharedHost:
 
     async def close(self) -> None:
         await self.scope.close()
+        for client in self._clients:
+            await client.die()
         shutil.rmtree(self._root)
-        shared_replica.FILE_BYTES_MAX = self._file_bytes  # type: ignore[misc]
+        host_replica.LOG_BYTES_MAX = self._file_bytes  # type: ignore[misc]

@@ -1,0 +1,232 @@
+"""`LogFile`: one generation of a host's log, a folder with a SQLite file and its witness.
+
+**Rows** are numbered without gaps, have checksums and never change. Each transaction is one statement, so a
+process holds the file's lock only inside SQLite, and never while it waits for the GIL.
+
+**The witness** is a file whose length counts the rows that any process has read. A write only lengthens
+it, so it needs no lock. It shows rows that SQLite has dropped in silence, and spares readers a query.
+
+**The seal**, at the start of the witness, ends a generation. A process answers from a row only if it has
+witnessed the row and then finds no seal. The maker of the next generation finds the seal and then counts the
+rows. So the next generation has every row on which an answer depended.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+import shutil
+import struct
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Final, cast
+from weakref import WeakSet
+
+import apsw
+from xxhash import xxh3_64_intdigest
+
+from cache.folders import sync_data, sync_folder
+from cache.threads import singleton
+
+DATABASE: Final = "log.sqlite"
+WITNESS: Final = "witness"
+FILES: Final = (DATABASE, f"{DATABASE}-wal", f"{DATABASE}-shm", WITNESS)
+SEAL: Final = b"sealed.\n"
+
+_FRAME: Final = struct.Struct(">IQ")
+"""The length and the checksum that precede the bytes of a row. Before them, the row repeats its number."""
+
+SCHEMA: Final = "create table log (number integer primary key, framed blob not null) strict"
+# A file that has lost witnessed rows gets a gap, and never a second row with the same number.
+APPEND: Final = (
+    "insert into log select next, cast(printf('%08x', next) || ?2 as blob)"
+    " from (select max(?1, coalesce((select max(number) from log), 0)) + 1 as next)"
+)
+# One result for all rows, because apsw has to win the GIL again for each.
+READ: Final = (
+    "select coalesce(max(number), ?1), cast(group_concat(framed, '') as blob)"
+    " from (select * from log where number > ?1 and number <= ?2 order by number)"
+)
+ROWS_MAX: Final = 1 << 62
+
+
+class BusyError(Exception):
+    """Another process is in the way. Try again."""
+
+
+class DamagedError(Exception):
+    """Something that was written is missing or has changed."""
+
+
+class LogFile:
+    """An open generation. Its calls raise `BusyError`, `DamagedError` or `OSError`.
+
+    Nothing else in the process may open SQLite's files, because closing them would drop its locks.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._connection: apsw.Connection | None = None
+        self._pid = os.getpid()
+        for file in list(_opened()):
+            if file._pid != self._pid:  # After a fork without hooks, as in uWSGI.
+                file.close()  # SQLite would take the parent's locks for its own.
+        try:
+            self._inodes = _inodes(path)
+            self._witness = os.open(path / WITNESS, os.O_RDWR | os.O_NOFOLLOW)
+        except FileNotFoundError:
+            raise DamagedError("one of its files is gone") from None
+        _opened().add(self)
+
+    def close(self) -> None:
+        """Close the files; idempotent. This changes none of them, so a forked child may do it."""
+        self._disconnect()
+        witness, self._witness = self._witness, -1
+        if witness >= 0:
+            os.close(witness)
+
+    def is_in_place(self) -> bool:
+        """Return whether another process would open the same files."""
+        with suppress(FileNotFoundError):
+            return self._inodes == _inodes(self.path)
+        return False
+
+    # -- rows ------------------------------------------------------------------------------------
+
+    def append(self, data: bytes, after: int) -> int:
+        """Add a row with a number above `after`, flush it, and return that number."""
+        with self._connected() as connection:
+            connection.execute(APPEND, (max(after, self.witnessed()), _framed(data)))
+            return connection.last_insert_rowid()
+
+    def read(self, after: int, until: int = ROWS_MAX) -> list[bytes]:
+        """Return the rows that follow the number `after`, up to the number `until`."""
+        expected = self.witnessed() if until == ROWS_MAX else until
+        with self._connected() as connection:
+            last, joined = connection.execute(READ, (after, until)).fetchall()[0]
+        rows = list(_unframed(cast("bytes | None", joined) or b"", after))
+        if after + len(rows) != last or after + len(rows) < expected:
+            raise DamagedError(
+                f"the row after number {after + len(rows)} has changed or is missing"
+            )
+        return rows
+
+    def verify(self) -> None:
+        """Read all rows again, from the files and as a process would after a restart."""
+        with suppress(BusyError), self._connected() as connection:
+            connection.execute("pragma wal_checkpoint(truncate)").fetchall()
+        self._disconnect()
+        self.read(0)
+
+    @contextmanager
+    def _connected(self) -> Iterator[apsw.Connection]:
+        with _translating():
+            if self._connection is None:
+                self._connection = _connect(self.path / DATABASE)
+            yield self._connection
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            with _translating():
+                self._connection.close(True)
+            self._connection = None
+
+    # -- the witness -----------------------------------------------------------------------------
+
+    def witnessed(self) -> int:
+        """Return the number of the last row that any process has read."""
+        return os.fstat(self._witness).st_size - len(SEAL)
+
+    def witness(self, number: int) -> None:
+        """Record that this process has read all rows up to `number`."""
+        if number > self.witnessed():
+            os.pwrite(self._witness, b"\0", len(SEAL) + number - 1)
+
+    def flush_witness(self) -> None:
+        """Let the witness outlast a power cut. One that lags is harmless, but shows less damage."""
+        sync_data(self._witness)
+
+    def seal(self) -> None:
+        """End this generation for all processes."""
+        os.pwrite(self._witness, SEAL, 0)
+
+    def is_sealed(self) -> bool:
+        """Return whether this generation has ended."""
+        return os.pread(self._witness, len(SEAL), 0) == SEAL
+
+
+def create(path: Path, draft_prefix: str, rows: tuple[bytes, ...]) -> None:
+    """Make a generation with its first rows in one step, unless another process is faster."""
+    draft = path.with_name(f"{draft_prefix}.{secrets.token_hex(6)}")
+    draft.mkdir(0o700)
+    try:
+        (draft / DATABASE).touch(0o600)  # SQLite gives its other files the same mode.
+        with _translating(), closing(_connect(draft / DATABASE)) as connection:
+            connection.execute("pragma journal_mode = off").fetchall()
+            with connection:
+                connection.execute(SCHEMA)
+                connection.executemany(APPEND, [(0, _framed(row)) for row in rows])
+            connection.execute("pragma journal_mode = wal; select count(*) from log").fetchall()
+        (draft / WITNESS).touch(0o600)
+        (draft / WITNESS).write_bytes(bytes(len(SEAL) + len(rows)))
+        sync_folder(draft)
+        draft.rename(path)
+    except (OSError, DamagedError):
+        if draft.exists() and not path.exists():  # The winner may also remove this draft.
+            raise
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)
+
+
+def _connect(path: Path) -> apsw.Connection:
+    connection = apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE)
+    try:
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        connection.execute("pragma synchronous = full; pragma cache_size = -256").fetchall()
+    except BaseException:
+        connection.close(True)
+        raise
+    return connection
+
+
+@contextmanager
+def _translating() -> Iterator[None]:
+    try:
+        yield
+    except (apsw.BusyError, apsw.ProtocolError) as error:
+        raise BusyError("another process is stopped or slow inside a write") from error
+    except apsw.FullError as error:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) from error
+    except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError) as error:
+        raise DamagedError(str(error)) from error
+    except apsw.Error as error:
+        if getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_SHORT_READ:
+            raise DamagedError("it is truncated") from error
+        raise OSError(errno.EIO, f"{error}; check the disk and its free space") from error
+
+
+def _framed(data: bytes) -> bytes:
+    return _FRAME.pack(len(data), xxh3_64_intdigest(data)) + data
+
+
+def _unframed(joined: bytes, after: int) -> Iterator[bytes]:
+    """Yield the rows before the first that is damaged or out of place."""
+    end = 0
+    while (start := end + 8 + _FRAME.size) <= len(joined):
+        number, after = joined[end : end + 8], after + 1
+        length, checksum = _FRAME.unpack_from(joined, end + 8)
+        data, end = joined[start : start + length], start + length
+        if number != b"%08x" % after or xxh3_64_intdigest(data) != checksum:
+            return
+        yield data
+
+
+def _inodes(path: Path) -> list[int]:
+    return [(path / name).stat().st_ino for name in FILES]
+
+
+@singleton
+def _opened() -> WeakSet[LogFile]:
+    return WeakSet()
