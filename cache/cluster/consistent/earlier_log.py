@@ -131,7 +131,11 @@ def claim_host_log(folder: Path, root: Path, siblings: Siblings, data_dir: str |
         make_private_folder(earlier_link.parent)
         links.append(earlier_link)
         reject_earlier_log(earlier, (), "", has_vote=False)
-        move_shared_log(earlier, folder)
+    if earlier_link in links[1:]:
+        with suppress(
+            OSError
+        ):  # The link still leads to the whole log, so this process is refused.
+            move_shared_log(earlier, folder)
     reject_earlier_log(folder, (), "", has_vote=False)
     for link in links:  # A process that is refused must leave no link.
         _reject_other_target(folder, link)

@@ -1,6 +1,7 @@
 """All processes, threads and event loops of a host share one log of consistent structures."""
 
 import asyncio
+import fcntl
 import os
 import shutil
 import subprocess
@@ -183,6 +184,18 @@ async def test_the_log_in_an_earlier_tmpdir_serves_all_processes(app, tmp_path, 
         monkeypatch.setenv("TMPDIR", str(tmp_path / tmpdir))
         async with cache.open(f"cluster://siblings/{app}") as shop:
             assert seats == await add(shop)
+
+
+async def test_a_log_that_an_older_worker_uses_is_not_moved(app, tmp_path):
+    leave_log(tmp_path / "a", app)
+    (log,) = tmp_path.glob("a/*/*.consistent")
+
+    async with cache.open(f"cluster://siblings/{app}") as shop:
+        with (log / "main-7.session").open("w") as session:
+            fcntl.flock(session, fcntl.LOCK_EX)
+            with pytest.raises(cache.ConfigError, match="Stop all processes"):
+                await add(shop)
+        assert 42 == await add(shop)
 
 
 async def test_a_second_log_in_another_tmpdir_is_refused(app, tmp_path, monkeypatch):
