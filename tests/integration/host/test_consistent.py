@@ -1,6 +1,7 @@
 """All processes, threads and event loops of a host share one log of consistent structures."""
 
 import asyncio
+import fcntl
 import os
 import shutil
 import subprocess
@@ -30,6 +31,33 @@ with shop.consistent_lock("printer"):
             os._exit(0 if shop.consistent_lock("printer").locked() else 1)
     assert 0 == os.waitpid(child, 0)[1]
     assert shop.consistent_lock("printer").locked()
+"""
+
+FORKS = """
+import asyncio, ctypes, os, sys, threading, cache
+shop = cache.open(sys.argv[1])
+async def add(times):
+    for _ in range(times):
+        last = await shop.node.consistent.counter("seats").add()
+    return last
+loop = asyncio.new_event_loop()
+loop.run_until_complete(add(1))
+writer = threading.Thread(target=asyncio.run, args=(add(300),))
+has_hooks = sys.argv[2] == "hooks"
+if has_hooks:
+    writer.start()
+children = []
+for _ in range(3):
+    if not (child := (os.fork if has_hooks else ctypes.PyDLL(None).fork)()):
+        asyncio.run(add(100))
+        os._exit(0)
+    children.append(child)
+if not has_hooks:
+    writer.start()
+writer.join()
+assert [0, 0, 0] == [os.waitpid(child, 0)[1] for child in children]
+print(asyncio.run(add(1)), flush=True)
+os._exit(0)
 """
 
 
@@ -106,6 +134,13 @@ def test_a_forked_child_has_sessions_of_its_own(url):
     subprocess.run([sys.executable, "-W", "ignore", "-c", FORK, url], check=True)
 
 
+@pytest.mark.parametrize("kind", ["hooks", "no hooks, as in uWSGI"])
+def test_children_of_a_process_with_an_open_log_lose_no_write(url, kind):
+    command = [sys.executable, "-W", "ignore", "-c", FORKS, url, kind]
+
+    assert 602 == int(subprocess.check_output(command, timeout=60))
+
+
 async def test_another_data_dir_is_refused(url, tmp_path):
     async with cache.open(url) as shop:
         await add(shop)
@@ -149,6 +184,18 @@ async def test_the_log_in_an_earlier_tmpdir_serves_all_processes(app, tmp_path, 
         monkeypatch.setenv("TMPDIR", str(tmp_path / tmpdir))
         async with cache.open(f"cluster://siblings/{app}") as shop:
             assert seats == await add(shop)
+
+
+async def test_a_log_that_an_older_worker_uses_is_not_moved(app, tmp_path):
+    leave_log(tmp_path / "a", app)
+    (log,) = tmp_path.glob("a/*/*.consistent")
+
+    async with cache.open(f"cluster://siblings/{app}") as shop:
+        with (log / "main-7.session").open("w") as session:
+            fcntl.flock(session, fcntl.LOCK_EX)
+            with pytest.raises(cache.ConfigError, match="Stop all processes"):
+                await add(shop)
+        assert 42 == await add(shop)
 
 
 async def test_a_second_log_in_another_tmpdir_is_refused(app, tmp_path, monkeypatch):

@@ -155,6 +155,20 @@ def test_a_restarted_host_without_a_call_returns_with_its_entries(hosts, start):
         assert shop.get("a") == 1
 
 
+def test_a_start_does_not_take_a_dead_member_for_its_successor(host):
+    """The successor has the lock and nothing else, for longer than a connection may take."""
+    script("shop.set('a', 1)", host.url)
+    host.kill_member()
+
+    with next(host.folder.rglob("member.lock")).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        threading.Timer(2.0, lock.close).start()
+        with opened(host.url) as shop:
+            shop.start()
+
+            assert shop.get("a") == 1
+
+
 def test_any_thread_loop_and_child_may_use_the_cache(host):
     shop = cache.open(host.url)
     blocking = SyncCache(shop)
@@ -251,6 +265,25 @@ def test_a_wrong_secret_is_the_error_of_the_start(hosts, start):
 
     with pytest.raises(JoinRefusedError, match="secret"):
         start(second.url, environment={"CACHE_SECRET": "another secret"})
+
+
+def test_a_wrong_host_that_starts_first_is_named_and_leaves_no_trace(hosts, start):
+    wrong, right = hosts(2)
+    (worker,) = start(wrong.url, environment={"CACHE_SECRET": "another secret"})
+
+    with opened(right.url) as shop:
+        with pytest.raises(
+            JoinRefusedError, match=f"{wrong.address}: secret .* correct or stop it"
+        ):
+            shop.start()
+
+        worker.kill()
+        member = wrong.kill_member()
+        until(lambda: not is_running(member))
+        shop.start()
+        shop.set("a", 1)
+
+        assert start(wrong.url)[0].get("a") == 1
 
 
 def test_hosts_need_a_secret_of_their_own(host):

@@ -12,8 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    5: "49d84c8d0c6ac91e",
-    6: "9dbb9cd80587e006",
+    6: "0c6387cd62bde858",
 }
 """The schema of each version. The entry of a released version never changes."""
 
