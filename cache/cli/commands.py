@@ -11,6 +11,7 @@ from cache.cli.dashboard import dashboard, print_token
 from cache.cli.data import delete, get, incr, set_
 from cache.cli.inspecting import drain, ready, stats
 from cache.cli.joins import approve, pending, reject
+from cache.cli.moving import move
 from cache.cli.observing import events, explain, keys, maps, members, top
 from cache.cli.options import app_options
 from cache.cli.outcome import INTERRUPTED, fail
@@ -55,6 +56,7 @@ def demo(key_count: int, *, as_json: bool) -> None:
     raise SystemExit(code)
 
 
+runs.add_command(move)
 for command in (node, members, stats, raft, ready, drain, get, set_, delete, incr, runs, check):
     cli.add_command(command)
 for command in (pending, approve, reject, dashboard, print_token, maps, keys, top, events, explain):

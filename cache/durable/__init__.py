@@ -9,6 +9,7 @@ from cache.durable.entities import Entities, Entity, task
 from cache.durable.errors import (
     Fatal,
     KeyConflictError,
+    MovedError,
     RunCancelledError,
     TaskFailedError,
     TooLargeError,
@@ -57,6 +58,7 @@ __all__ = [
     "HttpError",
     "HttpResponse",
     "KeyConflictError",
+    "MovedError",
     "Progress",
     "Report",
     "Run",

@@ -28,6 +28,7 @@ from cache.durable.data.tables import unknown_run
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.frames import CURRENT
 from cache.durable.locations import location_of
+from cache.durable.moving import Moved, move_work
 from cache.durable.placement import Workers, check_priority
 from cache.durable.reports import Report
 from cache.durable.runs import Run, Runs
@@ -457,6 +458,30 @@ class App:
         """
         async with self._session.visit() as client:
             return await differences(client, self._catalog)
+
+    async def move_to(self, other: App) -> Moved:
+        """Move all runs, keys, entities and schedules to the store of another app. Neither need be running.
+
+        This app's store raises `MovedError` afterwards. After a kill or an error, call this again. To give up
+        instead, move the app to itself.
+
+        Raises:
+            ConfigError: a worker is running, or the other store has work. Nothing has changed.
+            MovedError: the work has already moved to a third store.
+        """
+        if self._worker is not None or other._worker is not None:
+            raise ConfigError("the app is a running worker; close it before its work moves")
+        return await move_work(self._session.location, other._session.location, self.config)
+
+    async def salvage(self) -> list[str]:
+        """Rewrite the damaged files of one host without their unreadable parts, and describe those.
+
+        Runs may be lost or repeated, and entities may go back to an earlier state. The old files are kept.
+
+        Raises:
+            ConfigError: a process is using the files, or the work is not on one host.
+        """
+        return await self._session.location.salvage()
 
 
 def _origin(function: Any) -> str:

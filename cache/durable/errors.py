@@ -34,6 +34,10 @@ class KeyConflictError(CacheError):
     """The key belongs to a call with other arguments. Nothing was changed."""
 
 
+class MovedError(CacheError):
+    """The work of the application is being moved to another store, or has moved. Nothing was changed."""
+
+
 class TooLargeError(CodecError):
     """A value or a run exceeds a limit of `AppConfig`. It is never retried."""
 

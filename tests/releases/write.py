@@ -224,6 +224,47 @@ async def journal(folder: Path) -> None:
     await work("cluster://siblings/shop", journal=folder / "state")
 
 
+async def journal_states(folder: Path) -> Facts:
+    """A copy of the folder of a running worker is what its kill would leave."""
+    # Stored tracebacks must not have a path of this machine.
+    source, states = (
+        (ROOT / "tests/releases/states.py").read_text("utf-8"),
+        dict[str, Any](__name__="states"),
+    )
+    exec(compile(source, "states.py", "exec"), states)
+    reaches, until = states["reaches"], states["until"]
+    first, second = (
+        states["States"]("cluster://siblings/shop", one) for one in ("first", "second")
+    )
+    async with first.app as app:
+        words = ("sleep", "signal", "signal", "failed", "run", "run", "run", "run")
+        for task, word in zip(first.first, words, strict=True):
+            await reaches(await task.options(key=task.name).submit(), word)
+        for note in ("one", "two"):
+            await app.run("signalled").send("note", note)
+        await first.accounts.options(key="deposit")["ada"].add(100)
+        await first.accounts["ada"].add(1)
+
+    async with second.app as app:
+        await app.run("changed").send("go", "sent early")
+        await reaches(app.run("changed"), "changed")
+        for task in second.second:
+            await task.options(key=task.name).submit()
+        await reaches(app.run("cancelled"), "signal")
+        await app.run("cancelled").cancel()
+        for number in range(5):
+            await second.queued.options(key=f"q{number}").submit(f"q{number}")
+        await until(lambda: {"at the kill", "refund", "q0", "early child"} <= set(second.calls))
+        while not (await app.report()).runs(state="done", task="early"):
+            pass
+        shutil.copytree(
+            folder / "state", folder / "killed", ignore=shutil.ignore_patterns("*.sock")
+        )
+    shutil.rmtree(folder / "state")
+    (folder / "killed").rename(folder / "state")
+    return {"token": await second.tokens.get()}
+
+
 async def raft_jobs(folder: Path) -> None:
     await work(
         f"cluster://127.0.0.1:0/shop?name=a&consistent.expected_size=1&data_dir={folder}/data"
@@ -292,7 +333,7 @@ def pack(folder: Path, archive: Path) -> None:
 
 WRITERS: Final[list[Callable[[Path], Awaitable[Facts | None]]]] = [
     *(one_host, one_host_data_dir, member, several_hosts),
-    *(shared_log, raft, journal, raft_jobs, postgres, redis),
+    *(shared_log, raft, journal, journal_states, raft_jobs, postgres, redis),
 ]
 
 

@@ -31,6 +31,8 @@ class Operation(msgspec.Struct, Generic[R], frozen=True, array_like=True, tag=Tr
     """Whether it may read very many rows. It changes none then, and must not hold up an event loop."""
     adds_work: ClassVar[bool] = False
     """Whether a database that is nearly full may reject it. Other operations let stored work end."""
+    is_gated: ClassVar[bool] = True
+    """Whether `apply_all` rejects it while the work is being moved, and afterwards."""
 
     def apply(self, tables: Tables) -> R:
         """Return the result. A `CacheError` is raised before the first change."""
@@ -45,6 +47,8 @@ def apply_all(transaction: Transaction, operations: Sequence[Operation[Any]]) ->
     tables, outcomes = Tables(transaction), list[Any]()
     for operation in operations:
         try:
+            if operation.is_gated:
+                tables.require_open()
             outcomes.append(operation.apply(tables))
         except StorageError:
             raise

@@ -10,7 +10,7 @@ from cache.durable.data.rows import Details, Kept, Row, RunState, Why, lane_of
 from cache.durable.data.tables import Tables, encode
 from cache.durable.errors import KeyConflictError, TooLargeError
 from cache.durable.values import digest_of
-from cache.errors import OverloadedError
+from cache.errors import OverloadedError, UnavailableError
 
 SIZE_INTERVAL: Final = 100
 """Number of small signals after which their total size is checked, because that reads them all."""
@@ -20,6 +20,8 @@ class Submit(Operation[None], frozen=True):
     """Add a run, unless its id has one. It needs no lock, so it can join a transaction of the application."""
 
     adds_work: ClassVar[bool] = True
+    is_gated: ClassVar[bool] = False
+    """Its insert checks the gate, because without a lock a move could begin between two statements."""
 
     id: str
     task: str
@@ -38,6 +40,9 @@ class Submit(Operation[None], frozen=True):
         if self.waiting_max is not None:
             self.check(tables)
         if self.insert(tables) is None:
+            tables.require_open()
+            if tables.by_id(self.id) is None:
+                raise UnavailableError(f"run {self.id} met a move or a purge; submit it again")
             self.check(tables)
 
     def check(self, tables: Tables) -> None:
@@ -66,7 +71,9 @@ class Submit(Operation[None], frozen=True):
             details.why, details.until = Why.DELAY, due
         found = tables.insert(
             "INSERT INTO jobs_runs (id, task, queue, submitted, lane, due, state, details, payload)"
-            " VALUES (?, ?, ?, ?, ?, ?, 'waiting', ?, ?) ON CONFLICT (id) DO NOTHING RETURNING seq",
+            " SELECT ?, ?, ?, ?, ?, ?, 'waiting', ?, ?"
+            " WHERE EXISTS (SELECT 1 FROM jobs_status WHERE state = 'open' /* FOR KEY SHARE */)"
+            " ON CONFLICT (id) DO NOTHING RETURNING seq",
             (self.id, self.task, self.queue, now, self.lane, due, encode(details), self.arguments),
         )
         return found[0][0] if found else None

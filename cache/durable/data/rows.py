@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from cache.durable.errors import RunCancelledError, TaskFailedError
+from cache.durable.errors import MovedError, RunCancelledError, TaskFailedError
 from cache.durable.placement import Workers
 from cache.durable.values import Failure
 
@@ -284,6 +284,45 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     is_paused: bool = False
     is_declared: bool = True
     """Whether the code of the latest workers has it. If not, `last` stays for a rollback."""
+
+
+class Gate(StrEnum):
+    """The part that a database has in a move. Only an open one serves."""
+
+    OPEN = auto()
+    FILLING = auto()
+    LEAVING = auto()
+    LEFT = auto()
+    """The target has all work, but may not be open yet."""
+    MOVED = auto()
+
+
+class Status(msgspec.Struct, frozen=True, array_like=True):
+    """The only row of `status`."""
+
+    state: Gate
+    place: str
+    """Names the other side of the move."""
+    id: str
+    """Random, from the first attempt to move this work away."""
+    attempt: int
+    origin: str
+    """The `id` of the database from which this work came."""
+    origin_attempt: int
+    token_offset: int
+    """Is added to the clock in tokens, because that of `origin` may have been ahead."""
+
+    def error(self) -> MovedError:
+        """Return the error for the callers of a database that is not open."""
+        if self.state is Gate.MOVED:
+            return MovedError(
+                f"the work of this app has moved to {self.place}; give the app that URL"
+            )
+        way = "from" if self.state is Gate.FILLING else "to"
+        return MovedError(
+            f"the work of this app is being moved {way} {self.place}; if that was interrupted, repeat"
+            " `cache runs move`"
+        )
 
 
 class Terms(msgspec.Struct, frozen=True, omit_defaults=True):

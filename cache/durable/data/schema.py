@@ -13,6 +13,7 @@ FORMAT: Final = 2
 
 TABLES: Final = (
     "numbers",
+    "status",
     "runs",
     "steps",
     "mail",
@@ -29,6 +30,12 @@ TABLES: Final = (
 SCHEMA: Final = f"""
 CREATE TABLE jobs_numbers (name TEXT NOT NULL PRIMARY KEY, value BIGINT NOT NULL);
 INSERT INTO jobs_numbers VALUES ('format', {FORMAT}), ('history_bytes', 0);
+
+CREATE TABLE jobs_status (
+    state TEXT NOT NULL PRIMARY KEY, place TEXT NOT NULL, id TEXT NOT NULL, attempt BIGINT NOT NULL,
+    origin TEXT NOT NULL, origin_attempt BIGINT NOT NULL, token_offset BIGINT NOT NULL
+);
+INSERT INTO jobs_status VALUES ('open', '', '', 0, '', 0, 0);
 
 CREATE TABLE jobs_runs (
     seq INTEGER PRIMARY KEY, id TEXT NOT NULL UNIQUE, task TEXT NOT NULL, queue TEXT,

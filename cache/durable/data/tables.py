@@ -9,11 +9,13 @@ import msgspec
 
 from cache.durable.data.rows import (
     Details,
+    Gate,
     Mail,
     Offer,
     Row,
     RunState,
     ScheduleRecord,
+    Status,
     StepRecord,
 )
 from cache.durable.errors import UnknownRunError
@@ -73,13 +75,14 @@ class Transaction(Protocol):
 class Tables:
     """The statements that several operations share."""
 
-    __slots__ = ("history_bytes", "insert", "now", "read", "write")
+    __slots__ = ("history_bytes", "insert", "known_status", "now", "read", "write")
 
     def __init__(self, transaction: Transaction) -> None:
         self.now = transaction.now
         self.read, self.write, self.insert = transaction.read, transaction.write, transaction.insert
         self.history_bytes = 0
         """The change of that number which `finish` has yet to store."""
+        self.known_status: Status | None = None
 
     def finish(self) -> None:
         """Store the sums of this transaction."""
@@ -91,7 +94,19 @@ class Tables:
 
     def next_token(self, last: int) -> int:
         """Return a higher token. The clock lets it rise after its row was removed, too."""
-        return max(last + 1, int(self.now * 1000) << 16)
+        return max(last + 1, (int(self.now * 1000) << 16) + self.status().token_offset)
+
+    def status(self) -> Status:
+        """Return the part that this database has in a move."""
+        if self.known_status is None:
+            ((state, *rest),) = self.read("SELECT * FROM jobs_status")
+            self.known_status = Status(Gate(state), *rest)
+        return self.known_status
+
+    def require_open(self) -> None:
+        """Raise `MovedError` unless this database serves."""
+        if (status := self.status()).state is not Gate.OPEN:
+            raise status.error()
 
     # -- runs ------------------------------------------------------------------------------------
 

@@ -100,6 +100,17 @@ class Location:
         """
         raise NotImplementedError
 
+    def describe(self) -> str:
+        """Return the words by which a person finds this place. They have no password."""
+        raise NotImplementedError
+
+    async def salvage(self) -> list[str]:
+        """See `App.salvage`."""
+        raise ConfigError(
+            "salvage repairs only the files of one host, and this app stores its work elsewhere;"
+            " nothing was checked"
+        )
+
     def caches(self) -> Sequence[ClusterCache[Any]]:
         """Return the caches whose members the database needs. `SyncApp` closes them after its app."""
         return ()

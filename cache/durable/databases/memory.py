@@ -37,6 +37,10 @@ class InMemory(Location):
         seed = self.environment.seed(f"jobs-{self._count}").getrandbits(64)
         return MemoryDatabase(self.connection, self.environment, seed)
 
+    def describe(self) -> str:
+        """See `Location.describe`."""
+        return "local://"
+
 
 class MemoryDatabase(Database):
     """A `Database` with one user at a time."""

@@ -16,7 +16,7 @@ from cache.durable.data.look import Found, Look
 from cache.durable.data.members import Drain, Join, Reconcile, Remove
 from cache.durable.data.queries import ReadNames, ReadRuns
 from cache.durable.data.rows import Kept, Offer
-from cache.durable.errors import FencedError
+from cache.durable.errors import FencedError, MovedError
 from cache.durable.names import mismatches
 from cache.durable.worker.duties import Singletons, tick_of
 from cache.durable.worker.peers import Peers
@@ -53,21 +53,24 @@ class Worker:
         self._others: list[str] = []
         self.workers: dict[str, Offer] = {}
         """All workers, as this one last saw them."""
-        self._has_joined = asyncio.Event()
+        self._has_joined, self._has_answer = asyncio.Event(), asyncio.Event()
+        self._refusal: MovedError | None = None
         self._is_closing = False
         self._has_left = asyncio.Event()
         """Set when it claims nothing more."""
         self._loops: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Begin to work."""
+        """Begin to work, or raise `MovedError` if the database says so in time."""
         loops = {"work": self._work, "sweep": self._sweep}
         if self._client.database.pulse_interval is not None:
             loops["pulse"] = self._pulse
         self._loops = [self._client.spawn(BACKGROUND.run(one), name) for name, one in loops.items()]
         with suppress(TimeoutError):
             async with time_limit(JOIN_WAIT):
-                await self._has_joined.wait()
+                await self._has_answer.wait()
+        if self._refusal is not None:
+            raise self._refusal
 
     async def close(self) -> None:
         """Let the runs finish within `leave_timeout`, and give the others back."""
@@ -109,6 +112,10 @@ class Worker:
             try:
                 await self._join()
                 await self._claim_all()
+            except MovedError as error:
+                self._refusal = error
+                self._has_answer.set()
+                raise
             except FencedError as error:
                 logger.warning("durable.worker_replaced worker=%s: %s", self._client.name, error)
                 self._has_joined.clear()
@@ -131,6 +138,7 @@ class Worker:
         for event, text in mismatches(self._catalog, await client.insist(ReadNames())):
             logger.warning("durable.%s: %s", event, text)
         self._has_joined.set()
+        self._has_answer.set()
         return None
 
     async def _reconcile(self) -> None:

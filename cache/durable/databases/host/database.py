@@ -12,7 +12,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from cache.clock import Clock
 from cache.durable.data.operation import Operation
 from cache.durable.databases.base import Database
 from cache.durable.databases.host.file import FILE, Handle, damaged, storage_error
+from cache.durable.databases.host.mark import Mark, count_flush
 from cache.durable.databases.host.presence import Presence
 from cache.durable.databases.sqlite import check_format, transact
 from cache.errors import StorageError, StorageFailedError, UnavailableError
@@ -36,6 +37,9 @@ BUSY: Final = Backoff(first=0.00005, longest=0.004)
 
 CHECKPOINT_PAGES: Final = 2000
 """The length of the write-ahead log at which it is copied into the file, so that it can begin again."""
+
+MARK_INTERVAL: Final = 0.1
+"""Seconds between two flushes of a process that raise the `Mark`, which costs a transaction."""
 
 
 class HostDatabase(Database):
@@ -52,13 +56,16 @@ class HostDatabase(Database):
         self._own, self._blocking, self._long, self._copying = handles = [
             Handle(folder) for _ in range(4)
         ]
-        for handle in handles:
-            resources.callback(handle.close)
+        self._marked_at, self._is_mark_behind = -MARK_INTERVAL, False
         with self._translating():
+            self._mark = resources.enter_context(closing(Mark(folder)))
+            for handle in handles:
+                resources.callback(handle.close)
             self._check_format()
             self._log = resources.enter_context((folder / f"{FILE}-wal").open("rb", buffering=0))
             sync_folder(folder)
             self._presence = Presence(folder)
+        resources.callback(self._catch_up)
 
     def _check_format(self) -> None:
         for _ in self._pauses(10.0):
@@ -69,6 +76,8 @@ class HostDatabase(Database):
                     ).get
                 except apsw.SQLError as error:
                     raise damaged(self._folder, str(error)) from error
+                if self._mark.is_ahead_of(connection):
+                    raise damaged(self._folder, "it lacks changes that were acknowledged")
                 return check_format(stored, self._folder)
             time.sleep(BUSY.longest)
         return None
@@ -136,6 +145,14 @@ class HostDatabase(Database):
 
     def _flush(self, handle: Handle) -> None:
         """Make all commits durable. After a failure the system may have dropped them, so none may follow."""
+        count, now = None, self.clock.monotonic()
+        if now >= self._marked_at + MARK_INTERVAL:
+            with (
+                suppress(apsw.Error),
+                self._copying.use() as connection,
+            ):  # A later flush tries again.
+                count, self._marked_at = count_flush(connection), now
+        self._is_mark_behind = count is None
         try:
             sync_data(self._log.fileno())
             if not os.fstat(self._log.fileno()).st_nlink:
@@ -144,9 +161,17 @@ class HostDatabase(Database):
             text = f"cannot flush the jobs in {self._folder} ({error}); check the disk, and restart"
             self._failure = StorageFailedError(text)
             raise self._failure from error
+        if count is not None:
+            self._mark.put(count)
         if (pages := handle.log_pages) >= CHECKPOINT_PAGES:
             handle.log_pages = 0
             self._checkpoint(is_urgent=pages >= 4 * CHECKPOINT_PAGES)
+
+    def _catch_up(self) -> None:
+        if self._is_mark_behind and self._failure is None:
+            self._marked_at = -MARK_INTERVAL
+            with suppress(StorageError):
+                self._flush(self._own)
 
     def _checkpoint(self, *, is_urgent: bool) -> None:
         """Copy the log into the file. It begins again only if no commit has come between."""

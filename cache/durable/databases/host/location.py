@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import socket
 import time
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Self
@@ -17,7 +19,9 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.durable.config import AppConfig
 from cache.durable.databases.base import Database, Location
 from cache.durable.databases.host.database import HostDatabase
-from cache.durable.databases.host.file import FILE, Handle, create_file, storage_error
+from cache.durable.databases.host.file import FILE, Handle, create_file, damaged, storage_error
+from cache.durable.databases.host.mark import MARK
+from cache.durable.databases.host.salvage import salvage_file
 from cache.errors import ConfigError, UnavailableError
 from cache.file_locks import lock_file
 from cache.file_owners import make_folders
@@ -26,6 +30,8 @@ from cache.logs import GuardedLogger
 from cache.store import machine
 from cache.store.private import make_private_folder, network_namespace
 from cache.threads import in_thread
+from cache.upgrades.jobs.host import take_over
+from cache.upgrades.jobs.records import OnDamage, raise_damage
 
 logger = GuardedLogger(__name__)
 
@@ -56,18 +62,60 @@ class OnHost(Location):
         self, config: AppConfig, *, is_worker: bool, may_create: bool = True
     ) -> Database:
         """See `Location.open`."""
-        return await in_thread(self._open, is_worker, may_create)
+        database = await in_thread(self._open, is_worker, may_create)
+        await self._upgrade(database, raise_damage)
+        return database
 
-    def _open(self, is_worker: bool, may_create: bool) -> Database:
-        if not may_create and not self.folder.is_dir():
+    async def salvage(self) -> list[str]:
+        """See `Location.salvage`."""
+        self._require_folder()
+        with self._translating():
+            has_file = (self.folder / FILE).exists() or (self.folder / MARK).exists()
+            lost = await in_thread(salvage_file, self.folder) if has_file else []
+        database = await in_thread(self._open, False, False)
+        await self._upgrade(database, lambda what, damage: lost.append(f"{what}: {damage}"))
+        await database.close()
+        return list(dict.fromkeys(lost))
+
+    def describe(self) -> str:
+        """See `Location.describe`."""
+        return (
+            f"cluster://siblings/{self.folder.parent.name} ({socket.gethostname()}:{self.folder})"
+        )
+
+    async def _upgrade(self, database: Database, on_damage: OnDamage) -> None:
+        """Take over the work of release 0.1, or else close the database."""
+        try:
+            with self._translating():
+                await take_over(database, self.folder, on_damage)
+        except BaseException:
+            await database.close()
+            raise
+
+    @contextmanager
+    def _translating(self) -> Iterator[None]:
+        try:
+            yield
+        except (apsw.Error, OSError) as error:
+            raise storage_error(error, self.folder) from error
+
+    def _require_folder(self) -> None:
+        if not self.folder.is_dir():
             raise ConfigError(
                 f"{self.folder} does not exist; use the same URL, user and XDG_STATE_HOME as the workers"
             )
+
+    def _open(self, is_worker: bool, may_create: bool) -> Database:
+        if not may_create:
+            self._require_folder()
         resources = ExitStack()
         try:
             if may_create:
                 self._agree(resources, is_worker=is_worker)
+            has_log = (self.folder / f"{FILE}-wal").exists()
             if not (self.folder / FILE).exists():
+                if has_log:
+                    raise damaged(self.folder, "only its write-ahead log is left")
                 make_folders(self.folder)
                 create_file(self.folder)
             return HostDatabase(self.folder, SystemClock(), resources)

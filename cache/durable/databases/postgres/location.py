@@ -76,6 +76,10 @@ class InPostgres(Location):
             raise
         return database
 
+    def describe(self) -> str:
+        """See `Location.describe`."""
+        return f"{describe(self.url)} (app {self.name!r})"
+
     def _prepare(self, timeout: float, *, is_worker: bool, may_create: bool) -> tuple[Layout, bool]:
         try:
             with closing(Connection(self.url, timeout)) as connection:

@@ -65,6 +65,11 @@ class OnCluster(Location):
         default = source.name if isinstance(source, ClusterCache) else DEFAULT_NAME
         return cls(config if is_own else source, name or (siblings.app if siblings else default))
 
+    def describe(self) -> str:
+        """See `Location.describe`."""
+        config = self.source if isinstance(self.source, ClusterConfig) else self.source.config
+        return f"the cluster at {','.join(config.peers) or config.bind} (app {self.name!r})"
+
     def caches(self) -> Sequence[ClusterCache[Any]]:
         """See `Location.caches`."""
         return [one for one in (self.source, self._own_cache) if isinstance(one, ClusterCache)]
