@@ -83,7 +83,7 @@ def report(figure: float) -> None:
 def with_cachegrid(case: Case, role: str) -> None:
     from cache.durable import App, SyncApp
 
-    app = App(case.address, name=Path(case.folder).name)
+    app = App(case.address, name=Path(case.folder).name if case.url else None)
 
     @app.task(name="step")
     async def step(number: int) -> int:
@@ -293,15 +293,14 @@ def add_backlog(case: Case, count: int) -> None:
 
 def _is_database(path: Path) -> bool:
     with suppress(OSError), path.open("rb") as file:
-        head = file.read(65536)
-        return head.startswith(b"SQLite format 3") and "work" in str(path.parent)
+        return file.read(15) == b"SQLite format 3" and path.parent.name == "work"
     return False
 
 
 def backlog_costs(case: Case) -> dict[str, float]:
     figures = {"memory of a submitter, MB": measure(case._replace(tasks=SUBMITS), "memory")}
     started = time.perf_counter()
-    command = [sys.executable, "-m", "cache", "runs", "list", "--url", case.address]
+    command = [sys.executable, "-m", "cache", "runs", "list", "--app", case.address]
     subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
     figures["`cache runs list`, s"] = time.perf_counter() - started
     wanted, started = done(case) + SUBMITS, time.perf_counter()
@@ -359,24 +358,24 @@ class Table:
 
 
 def fill(table: Table, row: str, redis: str, postgres: str, backlog: int) -> None:
-    ours = Case("cachegrid", tasks=6000, is_async=True)
+    ours = Case("cachegrid", tasks=5000, is_async=True)
     if row == "submit":
         cases = {"": Case("cachegrid"), "huey": Case("huey")}
         table.compare("one blocking submit, ms", 1, submit_milliseconds, cases)
     elif row == "tasks":
         cases = {
             f", {CALLERS} async callers": ours,
-            ", one blocking caller": Case("cachegrid", tasks=1500),
-            "huey": Case("huey", tasks=1500),
-        } | ({"Celery": Case("celery", redis, tasks=1500)} if redis else {})
+            ", one blocking caller": Case("cachegrid", tasks=600),
+            "huey": Case("huey", tasks=600),
+        } | ({"Celery": Case("celery", redis, tasks=600)} if redis else {})
         table.compare("tasks per second, three workers", 2, per_second, cases)
     elif row == "postgres" and postgres:
         ours = ours._replace(url=postgres)
-        cases = {"": ours._replace(tasks=3000), "DBOS": Case("dbos", postgres, tasks=400)}
+        cases = {"": ours._replace(tasks=2000), "DBOS": Case("dbos", postgres, tasks=200)}
         table.compare("tasks per second on PostgreSQL", 2, per_second, cases)
         cases = {
-            "": ours._replace(tasks=400, steps=STEPS),
-            "DBOS": Case("dbos", postgres, tasks=100, steps=STEPS),
+            "": ours._replace(tasks=256, steps=STEPS),
+            "DBOS": Case("dbos", postgres, tasks=64, steps=STEPS),
         }
         table.compare("steps per second on PostgreSQL", 3, per_second, cases)
     elif row == "backlog":

@@ -456,7 +456,7 @@ async def test_a_connection_that_cannot_take_the_run_is_refused(postgres, name):
                 await task.options(connection=other).submit(1)
             with pytest.raises(ConfigError, match="connection= got str"):
                 await task.options(connection=postgres.url).submit(1)
-            with pytest.raises(ConfigError, match="connection= needs .* PostgreSQL"):
+            with pytest.raises(ConfigError, match=r"connection= needs .* PostgreSQL"):
                 await local_task.options(connection=other).submit(1)
             with pytest.raises(UsageError, match="only to submit"):
                 await task.options(connection=other)(1)

@@ -109,7 +109,7 @@ class Connection:
             self._wire.enter_pipeline_mode()
             wanted = ", ".join(f"('{name}', '{it}')" for name, it in (SETTINGS | settings).items())
             self.send(
-                f"SELECT set_config(name, value, false) FROM (VALUES {wanted}) AS wanted (name, value)"
+                f"SELECT set_config(name, value, false) FROM (VALUES {wanted}) AS wanted (name, value)"  # noqa: S608  # No user's text is in it.
                 " WHERE current_setting(name, true) IS NOT NULL"
             )
             # With "off", a crash of the server loses acknowledged writes. The other levels flush.

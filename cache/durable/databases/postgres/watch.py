@@ -14,7 +14,7 @@ from typing import Final
 
 import psycopg
 
-from cache.asyncio_cleanup import mark_retrieved
+from cache.asyncio_cleanup import mark_retrieved, shielded, time_limit
 from cache.durable.databases.postgres.connection import Connection, Rows
 from cache.durable.databases.postgres.layout import Layout
 from cache.durable.databases.postgres.session import Session, Target, rejection
@@ -130,7 +130,7 @@ class Watch:
     async def _keep(self) -> None:
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL):
+                async with time_limit(CHECK_INTERVAL):
                     await self._lost.wait()
             self._lost.clear()
             try:
@@ -146,7 +146,7 @@ class Watch:
         self._calls.add(call := asyncio.create_task(self._lend(function)))
         call.add_done_callback(self._calls.discard)
         call.add_done_callback(mark_retrieved)
-        return await asyncio.shield(call)
+        return await shielded(call)
 
     async def _lend(self, function: Callable[[Connection], Rows]) -> Rows:
         async with self._using:
