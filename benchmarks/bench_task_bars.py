@@ -122,7 +122,7 @@ def with_cachegrid(case: Case, role: str) -> None:
         if role == "flow":
             jobs.submit(flow)
             return report(0)
-        return submit_in_turn(case, role, functools.partial(jobs.submit, job))
+        return submit_in_turn(case, role, lambda number: jobs.submit(job, number))
 
 
 def with_huey(case: Case, role: str) -> None:

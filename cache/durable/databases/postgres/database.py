@@ -45,7 +45,7 @@ class PostgresDatabase(Database):
         self._thread = ThreadPoolExecutor(1, "cache.postgres")
         """Has one thread, so that the batch of a cancelled call ends before the next one begins."""
         self._watch = Watch(target, process, "etcd" if etcd else "postgresql", timeout)
-        self._leases = etcd and Leases(etcd, f"work/{target.layout.prefix}")
+        self._leases = None if etcd is None else Leases(etcd, f"work/{target.layout.prefix}")
         self._worker = ""
         self._is_closed = False
 
