@@ -52,8 +52,14 @@ def transact(
     return outcomes, connection.total_changes() != changes
 
 
+def keep_plans(connection: apsw.Connection) -> None:
+    """Stop SQLite from planning a statement anew for each set of values, which takes longer than it saves."""
+    connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
+
+
 def create_tables(connection: apsw.Connection) -> None:
     """Create the tables in an empty database."""
+    keep_plans(connection)
     with connection:
         connection.execute(SCHEMA)
 

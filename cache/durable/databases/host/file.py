@@ -16,7 +16,7 @@ from weakref import WeakSet
 
 import apsw
 
-from cache.durable.databases.sqlite import create_tables
+from cache.durable.databases.sqlite import create_tables, keep_plans
 from cache.errors import (
     ClosedError,
     CorruptStorageError,
@@ -111,6 +111,7 @@ class Handle:
         connection = apsw.Connection(str(self._folder / FILE), apsw.SQLITE_OPEN_READWRITE)
         try:
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+            keep_plans(connection)
             connection.execute(SETTINGS).fetchall()
             connection.set_wal_hook(self._on_commit)  # It replaces the automatic checkpoints.
         except BaseException:

@@ -6,7 +6,7 @@ import os
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Self
@@ -24,7 +24,7 @@ from cache.durable.databases.host.mark import MARK
 from cache.durable.databases.host.salvage import salvage_file
 from cache.errors import ConfigError, UnavailableError
 from cache.file_locks import lock_file
-from cache.file_owners import make_folders
+from cache.folders import sync_folder
 from cache.forks import watch
 from cache.logs import GuardedLogger
 from cache.store import machine
@@ -112,11 +112,11 @@ class OnHost(Location):
         try:
             if may_create:
                 self._agree(resources, is_worker=is_worker)
+            self._require_private()
             has_log = (self.folder / f"{FILE}-wal").exists()
             if not (self.folder / FILE).exists():
                 if has_log:
                     raise damaged(self.folder, "only its write-ahead log is left")
-                make_folders(self.folder)
                 create_file(self.folder)
             return HostDatabase(self.folder, SystemClock(), resources)
         except BaseException as error:
@@ -124,6 +124,23 @@ class OnHost(Location):
             if isinstance(error, apsw.Error | OSError):
                 raise storage_error(error, self.folder) from error
             raise
+
+    def _require_private(self) -> None:
+        """Create the folder, and raise `ConfigError` if it is open to other users or is on a network."""
+        for folder in (
+            *(one for one in reversed(self.folder.parents) if not one.exists()),
+            self.folder,
+        ):
+            make_private_folder(folder)
+            with suppress(
+                PermissionError
+            ):  # The application may lack the right to list the parent.
+                sync_folder(folder.parent)
+        if (kind := machine.file_system(self.folder)) in machine.NETWORK_FILE_SYSTEMS:
+            raise ConfigError(
+                f"{self.folder} is on {kind}, where two processes may write to the same place; set"
+                " data_dir to a folder on a disk of this host"
+            )
 
     def _agree(self, resources: ExitStack, *, is_worker: bool) -> None:
         """Record the folder, or raise if the application's work is in another one."""
