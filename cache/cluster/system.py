@@ -59,5 +59,5 @@ def _kept_name(data_dir: str, proposed: str) -> str:
 
 
 def _entropy(name: str) -> Random:
-    """Return a random stream. Those for handshakes and inboxes are secure, because peers see their output."""
-    return SystemRandom() if name in ("rpc", "inboxes") else Random()
+    """Return a random stream. That for handshakes is secure, because peers see its output."""
+    return SystemRandom() if name == "rpc" else Random()

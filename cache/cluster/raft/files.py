@@ -26,6 +26,7 @@ from xxhash import xxh3_128_hexdigest
 from cache.cluster.environment import Environment
 from cache.cluster.raft.messages import GroupId, ReplicaId, Rows
 from cache.errors import (
+    CacheError,
     ClosedError,
     CorruptStorageError,
     StorageFailedError,
@@ -240,6 +241,8 @@ class Files:
         """Raise a `StorageError` in place of `errors`."""
         try:
             yield
+        except CacheError:  # Some errors of the network are also an `OSError`.
+            raise
         except errors as error:
             text = f"the jobs in {self._folder or 'memory'}: {error}"
             if isinstance(error, apsw.FullError):

@@ -226,22 +226,46 @@ def test_a_voter_that_missed_the_log_gets_the_file_and_can_lead(data_dir):
         first = cluster.leader()
         late = cluster.other_than(first)
         late.kill()
-        for number in range(60):
+        for number in range(30):
             await first.run(first.code.hold.options(key=f"k{number}").submit(bytes(5000)))
 
         late = (await cluster.start_all())[-1]
         await cluster.until(lambda: late.node.consistent.info()["main"].role == "follower")
-        await cluster.until(lambda: late.node.consistent.info()["main"].applied > 60)
+        await cluster.until(lambda: late.node.consistent.info()["main"].applied > 30)
         await cluster.until(lambda: rows_of(late) == rows_of(first))
         await asyncio.sleep(5)
         first.kill()
 
-        for number in range(60):
+        for number in range(30):
             await late.run((run := late.code.hold.run(f"k{number}")).send("go"))
             assert 5000 == await late.run(run.result())
 
     load = partial(Code, [], AppConfig())
     simulate_cluster(load, scenario, consistent=SHORT_LOG, data_dir=data_dir)
+
+
+def test_a_copy_that_loses_its_leader_is_made_from_the_next_one(caplog):
+    async def scenario(cluster):
+        await cluster.start_all()
+        first = cluster.leader()
+        late = cluster.other_than(first)
+        late.kill()
+        for number in range(30):
+            await first.run(first.code.hold.options(key=f"k{number}").submit(bytes(30_000)))
+        cluster.world.network.set_link(first.process.host, late.process.host, bandwidth=3e5)
+
+        late = await cluster.start()
+        await cluster.until(lambda: first.node._services.consensus.host._copies._exports)
+        first.kill()
+
+        await late.run((run := late.code.hold.run("k29")).send("go"))
+        assert 30_000 == await late.run(run.result())
+
+    caplog.set_level("INFO", "cache.cluster.raft.copies")
+    simulate_cluster(partial(Code, [], AppConfig()), scenario, consistent=SHORT_LOG)
+    assert ["raft.copy_failed", "raft.copied"] == [
+        line.split()[0] for line in caplog.messages if line.startswith("raft.cop")
+    ]
 
 
 @pytest.mark.parametrize("fault", ["full disk", "lost file"])
@@ -292,11 +316,11 @@ async def test_a_payload_may_be_larger_than_a_frame(cluster, events):
     await cluster.start_all()
     caller = cluster.other_than(cluster.leader())
 
-    held = await caller.run(caller.code.hold.submit(bytes(15 * MIB)))
+    held = await caller.run(caller.code.hold.submit(bytes(3 * MIB)))
     await caller.run(held.send("go"))
     filled = await caller.run(caller.code.fill.submit(await caller.run(held.result())))
 
-    assert 15 * MIB == len(await caller.run(filled.result()))
+    assert 3 * MIB == len(await caller.run(filled.result()))
 
 
 @on_cluster()

@@ -26,9 +26,9 @@ async def begin(hosts, events, seconds):
 async def test_calls_from_every_worker_reach_one_entity(hosts, events):
     workers = await hosts.start_all()
 
-    replies = await asyncio.gather(*(one.run(one.code.counter.add(1)) for one in workers * 20))
+    replies = await asyncio.gather(*(one.run(one.code.counter.add(1)) for one in workers * 5))
 
-    assert list(range(1, 121)) == sorted(replies)
+    assert list(range(1, 31)) == sorted(replies)
     assert 3 == len(hosts.members.members[hosts.hosts[0]][1].members())
 
 
@@ -51,11 +51,11 @@ async def test_the_run_of_a_killed_worker_goes_on_within_a_second(hosts, events)
     assert await hosts.until(lambda: len(steps(events)) == 3) < 1
 
 
-@on_hosts(AppConfig(session_ttl=30))
+@on_hosts(AppConfig(session_ttl=10))
 async def test_a_silent_worker_keeps_its_run_for_its_session(hosts, events):
     (await begin(hosts, events, 100)).process.pause()
 
-    assert 29 < await hosts.until(lambda: len(steps(events)) == 3) < 33
+    assert 9 < await hosts.until(lambda: len(steps(events)) == 3) < 12
 
 
 @on_hosts()

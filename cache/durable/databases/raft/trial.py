@@ -14,7 +14,7 @@ from cache.cluster.raft.files import DISK_ERRORS, OWN_TABLES, File
 from cache.durable.data.operation import Operation, apply_all
 from cache.durable.data.schema import SCHEMA
 from cache.durable.databases.sqlite import SqliteTransaction
-from cache.errors import CodecError, OverloadedError, StorageError
+from cache.errors import CodecError, OverloadedError, StorageError, UnavailableError
 from cache.logs import GuardedLogger
 
 # Any: the results of operations of all kinds.
@@ -54,7 +54,11 @@ def try_batches(
 
 def read_apart(file: File, batch: Batch, now: float) -> list[Any]:
     """Return the outcomes of queries on a connection of their own. Any thread may call it."""
-    with closing(file.reader()) as connection:
+    try:
+        connection = file.reader()
+    except apsw.CantOpenError as error:  # The disk may be sound, so the voter goes on.
+        raise UnavailableError(f"{file.path}: {error}; is `ulimit -n` too low?") from error
+    with closing(connection):
         return _try(connection, batch, now)
 
 
