@@ -63,7 +63,8 @@ class Application(msgspec.Struct, array_like=True):
 
 State = dict[bytes, Application]
 
-_COMMANDS: Final = msgspec.msgpack.Decoder(_Join | _Evict | _Claim | _Write)
+_AnyCommand = _Join | _Evict | _Claim | _Write
+_COMMANDS: Final[msgspec.msgpack.Decoder[_AnyCommand]] = msgspec.msgpack.Decoder(_AnyCommand)
 _WRITES: Final = msgspec.msgpack.Decoder(list[tuple[int, int, dict[bytes, bytes | None]]])
 
 
@@ -75,11 +76,13 @@ class Shards:
 
     def replay(self, data: bytes, session: int) -> None:
         """Apply a command of the first release. Ignore any other bytes."""
+        if not session:
+            return
         with suppress(msgspec.MsgspecError, ValueError, OverflowError, RecursionError):
             command = _COMMANDS.decode(data)
             application = self.state.get(command.name) or Application()
             match command:
-                case _Join(member=member) if session:
+                case _Join(member=member):
                     self.state[command.name] = application
                     application.members.setdefault(member, _Member(0, b"")).session = session
                 case _Evict():

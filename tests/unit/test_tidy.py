@@ -182,6 +182,7 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
 RECEIVE_THEIR_MAKER: Final[Mapping[str, str]] = {
     "cache.interface": "a namespace is a view of its cache",
     "cache.backends.host": "the node and the roles are views of their host",
+    "cache.cluster.work_link": "the page on jobs is an app of that link",
     "cache.cluster.hosting.worker": "the node is a view of its worker",
     "cache.cluster.calls.member": "the counts of topics are fetched through their backend",
     "cache.store.member_rows": "records and logs are views of their shard",

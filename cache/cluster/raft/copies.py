@@ -53,7 +53,7 @@ class _Import:
     task: asyncio.Task[None]
 
 
-class Copies:
+class DatabaseCopies:
     """The copies that one node sends and receives."""
 
     def __init__(

@@ -24,7 +24,7 @@ from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.changes import everyone, is_voter
-from cache.cluster.raft.copies import Copies
+from cache.cluster.raft.copies import DatabaseCopies
 from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
 from cache.cluster.raft.files import Files
 from cache.cluster.raft.founder import Founder
@@ -132,7 +132,7 @@ class RaftHost:
             make_files=make_files,
             serve=serve,
         )
-        self._copies = Copies(self.directory, rpc, config, rng, scope)
+        self._copies = DatabaseCopies(self.directory, rpc, config, rng, scope)
         self.groups = {name: HostedGroup(name, context) for name in group_names(config.groups)}
         self._keepers = {
             name: Keeper(group, config, self.directory, clock, has_disk=self.has_disk)

@@ -9,6 +9,7 @@ from cache.durable.databases.raft.location import OnCluster
 from cache.errors import CacheError
 from cache.testing.sim.world import World
 from tests.integration.consensus.workers import SimHosts
+from tests.unit.durable.worlds import wait
 
 
 class Worker:
@@ -96,14 +97,14 @@ class Cluster:
             except CacheError as error:
                 names = error
             assert self.world.now < began_at + limit, names
-            await asyncio.sleep(0.05)
+            await wait(0.05)
 
     async def until(self, condition, limit=60):
         """Wait for a condition; return the seconds that it took."""
         began_at = self.world.now
         while not condition():
             assert self.world.now < began_at + limit, "the condition did not come true"
-            await asyncio.sleep(0.02)
+            await wait(0.02)
         return self.world.now - began_at
 
     def leader(self):

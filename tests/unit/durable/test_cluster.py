@@ -16,6 +16,7 @@ from cache.durable.data.requests import Cancel
 from cache.durable.databases.raft import messages
 from cache.errors import IndeterminateError, NoQuorumError, OverloadedError, RemoteProtocolError
 from tests.unit.durable.clusters import simulate_cluster
+from tests.unit.durable.worlds import wait
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +43,7 @@ class Code:
         @app.task
         async def step(seconds: float) -> int:
             events.append((call_id(), self))
-            await asyncio.sleep(seconds)
+            await wait(seconds)
             return token()
 
         @app.task
@@ -56,7 +57,7 @@ class Code:
 
         @app.task
         async def fill(size_bytes: int) -> bytes:
-            await asyncio.sleep(1)
+            await wait(1)
             return bytes(size_bytes)
 
         @app.singleton
@@ -112,6 +113,20 @@ async def test_calls_from_every_member_reach_one_entity(cluster, events):
 
 
 @on_cluster()
+async def test_every_worker_names_the_same_owner_of_each_shard(cluster, events):
+    workers = await cluster.start_all()
+    await wait(2)
+
+    async def owners(app):
+        return app.owners()
+
+    views = [await one.run(owners(one.code.app)) for one in workers]
+
+    assert [views[0]] * 3 == views
+    assert {one.node.address for one in workers} == {name.partition("/")[0] for name in views[0]}
+
+
+@on_cluster()
 async def test_a_worker_starts_before_the_group_exists(cluster, events):
     first = await cluster.start()
 
@@ -125,10 +140,10 @@ async def test_a_worker_starts_before_the_group_exists(cluster, events):
 @on_cluster()
 async def test_an_idle_cluster_writes_nothing(cluster, events):
     await cluster.start_all()
-    await asyncio.sleep(2)
+    await wait(2)
     before = cluster.leader().node.consistent.info()["main"].applied
 
-    await asyncio.sleep(10)
+    await wait(10)
 
     assert before == cluster.leader().node.consistent.info()["main"].applied
 
@@ -177,7 +192,7 @@ async def test_a_minority_stops_its_singleton_and_refuses_calls(cluster, events)
 
     cluster.isolate(owner)
     assert await cluster.until(lambda: ("down", owner.code) in events) <= 2
-    await asyncio.sleep(15)
+    await wait(15)
 
     with pytest.raises(NoQuorumError):
         await owner.run(owner.code.counter.add(10))
@@ -195,11 +210,26 @@ async def test_a_split_without_a_majority_interrupts_no_body(cluster, events):
     await executor(cluster, events, "k/2")
 
     cluster.world.network.partition([[host] for host in cluster.hosts])
-    await asyncio.sleep(20)
+    await wait(20)
     cluster.world.network.heal()
     await cluster.settle()
 
     assert 1 == len(set(await one.run(run.result())))
+    assert ["k/1", "k/2", "k/3"] == steps(events)
+
+
+@on_cluster()
+async def test_the_loss_of_the_leader_interrupts_no_body_elsewhere(cluster, events):
+    await cluster.start_all()
+    leader = cluster.leader()
+    other = cluster.other_than(leader)
+    await leader.run(leader.code.app.close())
+    run = await other.run(other.code.flow.options(key="k").submit(10))
+    await executor(cluster, events, "k/2")
+
+    cluster.isolate(leader)
+
+    assert 1 == len(set(await other.run(run.result())))
     assert ["k/1", "k/2", "k/3"] == steps(events)
 
 
@@ -233,7 +263,7 @@ def test_a_voter_that_missed_the_log_gets_the_file_and_can_lead(data_dir):
         await cluster.until(lambda: late.node.consistent.info()["main"].role == "follower")
         await cluster.until(lambda: late.node.consistent.info()["main"].applied > 30)
         await cluster.until(lambda: rows_of(late) == rows_of(first))
-        await asyncio.sleep(5)
+        await wait(5)
         first.kill()
 
         for number in range(30):

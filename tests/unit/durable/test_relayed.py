@@ -9,6 +9,7 @@ from cache.durable import AppConfig
 from cache.errors import ConfigError
 from tests.unit.durable.clusters import Hosts
 from tests.unit.durable.test_cluster import executor, on_cluster, steps
+from tests.unit.durable.worlds import wait
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +87,7 @@ async def test_workers_go_on_after_a_restart_of_their_member(hosts, events):
     owner = await begin(hosts, events, 1)
 
     hosts.members.kill_member(owner.process.host)
-    await asyncio.sleep(2)
+    await wait(2)
     await hosts.members.start_member(owner.process.host)
 
     assert 3 == len(await owner.run(owner.code.flow.run("k").result()))

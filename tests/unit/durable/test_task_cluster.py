@@ -22,6 +22,7 @@ from cache.durable import (
 )
 from cache.testing.running import default_seed
 from tests.unit.durable.clusters import Cluster, Worker, simulate_cluster
+from tests.unit.durable.worlds import wait
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +38,7 @@ class Code:
         async def work(seconds: float) -> str:
             log.append(f"{name} starts")
             try:
-                await asyncio.sleep(seconds)
+                await wait(seconds)
             except asyncio.CancelledError:
                 log.append(f"{name} stops")
                 raise
@@ -126,7 +127,7 @@ async def ask_to_join(site: Cluster) -> tuple[Worker, asyncio.Future[None]]:
     """Start a worker on the free host, and return it when its request is pending."""
     stranger = site.create()
     starting = asyncio.ensure_future(stranger.start())
-    await asyncio.sleep(3)
+    await wait(3)
     assert [[node(stranger).name]] * 3 == [await pending(one) for one in site.running[:3]]
     return stranger, starting
 
@@ -186,7 +187,7 @@ async def test_a_task_is_tracked_to_its_result(site: Cluster, log: list[str]) ->
     states = []
     for _ in range(3):
         states.append((status := await first.run(run.status())).state)
-        await asyncio.sleep(8)
+        await wait(8)
 
     assert [RunState.WAITING, RunState.RUNNING, RunState.DONE] == states
     assert (node(last).address, 15) == (
@@ -224,10 +225,10 @@ async def test_a_running_task_is_cancelled_in_its_worker(site: Cluster, log: lis
     first = site.running[0]
     task = first.code.work.options(on=Workers(names=["w1"]))
     run = await first.run(task.submit(50))
-    await asyncio.sleep(1)
+    await wait(1)
 
     assert await first.run(run.cancel())
-    await asyncio.sleep(1)
+    await wait(1)
 
     assert ["w1 starts", "w1 stops"] == log
     with pytest.raises(RunCancelledError):
@@ -313,7 +314,7 @@ async def test_only_a_silent_member_is_reported_and_only_once(
     events = await record_events(site)
 
     silent.process.pause()
-    await asyncio.sleep(30)
+    await wait(30)
 
     assert [[("MemberLeft", node(silent).id)]] * len(others) == events[:2]
 
@@ -323,7 +324,7 @@ async def test_the_task_of_a_dead_member_runs_elsewhere(site: Cluster, log: list
     first = site.running[0]
     task = first.code.work.options(on=Workers(excluded=["w0"]))
     run = await first.run(task.submit(10))
-    await asyncio.sleep(1)
+    await wait(1)
     (victim,) = [one for one in site.running if log == [f"{one.code.name} starts"]]
 
     victim.kill()
@@ -339,7 +340,7 @@ async def test_a_dead_leader_has_a_successor_in_a_higher_term(
     before = group(site.leader())
 
     site.leader().kill()
-    await asyncio.sleep(5)
+    await wait(5)
 
     after = group(site.leader())
     assert ({(after.replica, after.term)}, True) == (reign(site), after.term > before.term)
@@ -372,7 +373,7 @@ async def test_every_member_sees_an_election_and_a_change_of_state(
 
     seen = []
     for _ in range(2):
-        await asyncio.sleep(12)
+        await wait(12)
         seen.append(
             {(await one.run(one.code.app.run(run.id).status())).state for one in site.running}
         )
@@ -398,6 +399,6 @@ async def test_every_member_reports_a_join_and_a_leave_once(site: Cluster, log: 
     last = (await site.start_all())[-1]
     name = node(last).id
     await last.close()
-    await asyncio.sleep(30)
+    await wait(30)
 
     assert [[("MemberJoined", name), ("MemberLeft", name)]] * 3 == events

@@ -139,9 +139,9 @@ class Writer:
 
     async def _run(self) -> None:
         taken: dict[Outcomes, Batch] = {}
+        results: Sequence[Any]
         try:
             while self._queue:
-                results: Sequence[list[Any] | CacheError]
                 try:
                     if not self._is_prepared:
                         await self._prepare()
