@@ -218,7 +218,7 @@ class Writer:
             from cache.upgrades.jobs.convert import convert  # noqa: PLC0415  It runs once.
 
             token = max((token for token, _ in old.grants.values()), default=0)
-            operations = convert(old.records.values(), token, self._now())
+            operations = convert(old.records.values(), token, self._now(), self._name)
             while step := await self._apart(lambda: list(islice(operations, 1))):
                 for outcome in (await self._commit([Batch(step)]))[0]:
                     if isinstance(outcome, CacheError):
