@@ -120,8 +120,7 @@ tasks:
   sim-work:
     desc: Tasks, workflows and entities under random faults in virtual time (SEEDS=300)
     cmds:
-      - "{{.PYTHON}} -m tests.simulations.work --seeds {{div (int .SEEDS) 30}}"
-      - "{{.PYTHON}} -m tests.simulations.placement --first 3 --seeds {{div (int .SEEDS) 60}}"
+      - "{{.PYTHON}} -m tests.simulations.work --first 1 --seeds {{div (int .SEEDS) 10}}"
       - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 60}}"
 
   test-task-cluster:

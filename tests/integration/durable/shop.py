@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal as signals
+import time
 from pathlib import Path
 
 from cache.durable import App, AppConfig, Entity, call_id, gather, signal, sleep, token
@@ -26,7 +27,7 @@ class Stock(Entity):
 
 class Shop:
     def __init__(self, folder: Path, url: str = "") -> None:
-        url = url or f"cluster://siblings/shop?data_dir={folder}"
+        url = url or f"cluster://siblings/shop?data_dir={folder}&directory={folder}"
         name = folder.name if url.startswith("postgresql") else None
         app = self.app = App(url, AppConfig(crashes_max=100), name=name)
         stock = self.stock = app.entity(Stock)["book"]
@@ -36,6 +37,7 @@ class Shop:
             nonce = os.urandom(6).hex()
             with (folder / "ledger").open("a") as ledger:
                 ledger.write(f"{call_id()} {what} {token()} {os.getpid()} {nonce}\n")
+            time.sleep(0.05)  # Kills must find effects that are not recorded yet.
             return nonce
 
         @app.task

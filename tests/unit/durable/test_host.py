@@ -10,6 +10,7 @@ import pytest
 
 from cache.durable import App, AppConfig, Entity, call_id, signal, sleep, token
 from cache.errors import IndeterminateError, StorageFullError, UnavailableError
+from tests.simulations.work import run_seed
 from tests.unit.durable.hosts import simulate_host
 from tests.unit.durable.worlds import wait
 
@@ -294,3 +295,11 @@ async def test_only_a_call_that_was_not_applied_is_reported_as_rejected(host, ca
     asyncio.get_running_loop().call_later(1, setattr, caller, "is_cut", True)
     with pytest.raises(IndeterminateError):
         await caller.run(caller.code.step.submit(0))
+
+
+@pytest.mark.slow
+def test_the_ledger_is_clean_after_random_faults_and_a_seed_repeats_itself():
+    first, second = run_seed(0), run_seed(0)
+
+    assert first.effects
+    assert (first.effects, first.added) == (second.effects, second.added)

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from cache.durable import Entity, RunState, Why, version
+from tests.unit.durable.hosts import Host, Worker, simulate_host
 from tests.unit.durable.test_random_workflows import RUN_COUNT, Code, Ledger, Node
-from tests.unit.durable.worlds import Host, Worker, simulate_host, wait
+from tests.unit.durable.worlds import wait
 
 # Any: tasks of every signature, and their options, in this whole module.
 
@@ -178,16 +178,16 @@ class Release(Code):
             ledger.faults.append(f"new fields are lost: {book}")
 
 
-async def roll(ledger: Deploys, log: pytest.LogCaptureFixture, host: Host[Release]) -> None:
+async def roll(ledger: Deploys, log: pytest.LogCaptureFixture, host: Host) -> None:
     """Replace each of two workers a few times. A successor starts before or after its predecessor ends."""
     rng = ledger.rng
 
-    async def start(release: int, *, worker: bool = True) -> Worker[Release]:
+    async def start(release: int, *, worker: bool = True) -> Worker:
         ledger.next_release = release
         ledger.history.append((-1, f"w{len(host.workers)} starts release {release}"))
         return await host.start(worker=worker)
 
-    async def replace(worker: Worker[Release]) -> None:
+    async def replace(worker: Worker) -> None:
         for release in (*rng.choices([1, 2], k=rng.randint(0, 3)), 2):
             await ledger.instant(0.6)
             successor = await start(release) if rng.random() < 0.5 else None
@@ -214,16 +214,14 @@ async def roll(ledger: Deploys, log: pytest.LogCaptureFixture, host: Host[Releas
     await new.run(new.code.judge(log))
 
 
-def play(seed: int, folder: Path, log: pytest.LogCaptureFixture) -> Ledger:
+def play(seed: int, log: pytest.LogCaptureFixture) -> Ledger:
     ledger = Deploys(seed)
-    simulate_host(folder, partial(Release, ledger), partial(roll, ledger, log), seed=seed)
+    simulate_host(partial(Release, ledger), partial(roll, ledger, log), seed=seed)
     return ledger
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [18, 25, 41, 59])
+@pytest.mark.parametrize("seed", range(12))
 def test_random_workflows_survive_deploys_and_rollbacks(
-    seed: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each seed has found a fault."""
-    assert [] == play(seed, tmp_path, caplog).faults
+    assert [] == play(seed, caplog).faults

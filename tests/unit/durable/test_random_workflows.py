@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -30,7 +29,8 @@ from cache.durable import (
     sleep,
     token,
 )
-from tests.unit.durable.worlds import Host, crash, simulate, simulate_host, wait
+from tests.unit.durable.hosts import Host, simulate_host
+from tests.unit.durable.worlds import crash, simulate, wait
 
 LEAVES = ("do", "entity", "child", "placed", "sleep", "signal", "idle", "fail")
 BLOCKS = ("nested", "timed", "gather", "lock")
@@ -339,8 +339,8 @@ class Code:
         ledger = self.ledger
         for _ in range(60):
             await wait(1)
-            records = [one.record for one in (await self.app.report()).stored.values()]
-            if not (busy := [r.id for r in records if r.needs_cleanup or not r.state.has_ended]):
+            runs = [one async for one in self.app.runs()]
+            if not (busy := [r.id for r in runs if r.is_cleaning_up or not r.state.has_ended]):
                 break
         faults, counts = ledger.faults, Counter(await self.tally.read())
         faults += [f"{one} does not end" for one in busy]
@@ -355,8 +355,7 @@ class Code:
             signals = [n.result for n in ledger.nodes if (n.run, n.kind) == (run, "signal")]
             if any(signals.count(one) > 1 for one in signals if one not in (None, -1)):
                 faults.append(f"{run}: a signal arrived twice: {signals}")
-            is_cut = f"run=r{run} task=flow: its replay did not reach" in log.text
-            if run not in ledger.moved and not is_cut:
+            if run not in ledger.moved:
                 faults += [f"{run}: no clean-up of #{one.number}" for one in ledger.unfinished(run)]
         if any("code_changed" in one and "no parameter" not in one for one in log.messages):
             faults.append("deterministic code counts as changed")
@@ -376,7 +375,7 @@ async def in_memory(code: Code, log: pytest.LogCaptureFixture) -> None:
     await code.judge(log)
 
 
-async def on_host(ledger: Ledger, log: pytest.LogCaptureFixture, host: Host[Code]) -> None:
+async def on_host(ledger: Ledger, log: pytest.LogCaptureFixture, host: Host) -> None:
     """Kill, stop or pause one of two workers, twice."""
     workers = [await host.start(), await host.start()]
     caller = await host.start(worker=False)
@@ -401,24 +400,21 @@ async def on_host(ledger: Ledger, log: pytest.LogCaptureFixture, host: Host[Code
     await caller.run(caller.code.judge(log))
 
 
-def play(seed: int, folder: Path | None, log: pytest.LogCaptureFixture) -> Ledger:
+def play(seed: int, log: pytest.LogCaptureFixture, *, has_host: bool) -> Ledger:
     ledger = Ledger(seed)
-    if folder is None:
+    if not has_host:
         code = Code(ledger)
         simulate(code.app, partial(in_memory, code, log))
     else:
-        simulate_host(folder, partial(Code, ledger), partial(on_host, ledger, log), seed=seed)
+        simulate_host(partial(Code, ledger), partial(on_host, ledger, log), seed=seed)
     return ledger
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_random_workflows_survive_crashes(seed: int, caplog: pytest.LogCaptureFixture) -> None:
-    assert [] == play(seed, None, caplog).faults
+    assert [] == play(seed, caplog, has_host=False).faults
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
-def test_random_workflows_survive_takeovers(
-    seed: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert [] == play(seed, tmp_path, caplog).faults
+@pytest.mark.parametrize("seed", range(20))
+def test_random_workflows_survive_takeovers(seed: int, caplog: pytest.LogCaptureFixture) -> None:
+    assert [] == play(seed, caplog, has_host=True).faults

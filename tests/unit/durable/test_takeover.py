@@ -173,13 +173,14 @@ class Account(Entity):
 
 
 class Shop:
-    def __init__(self, events, pause=lambda: None):
+    def __init__(self, events):
+        self.pause = lambda: None
         app = self.app = App("local://", AppConfig(session_ttl=2))
         self.account = app.entity(Account)["ada"]
 
         @app.task
         async def pay(may_raise: bool) -> int | str:
-            pause()
+            self.pause()
             try:
                 return await self.account.add(-30, may_raise)
             except ValueError:
@@ -208,7 +209,8 @@ def test_a_paused_worker_cannot_repeat_a_step_that_had_no_effect(may_raise):
     """The entity would accept that step once its state has changed."""
 
     async def scenario(host):
-        paused = await host.start(Shop([], lambda: paused.process.pause()))
+        paused = await host.start()
+        paused.code.pause = paused.process.pause
         caller = await host.start(worker=False)
         run = await caller.run(caller.code.pay.submit(may_raise))
         await wait(1)
