@@ -29,7 +29,7 @@ from cache.durable.databases.sqlite import check_format, transact
 from cache.errors import StorageError, StorageFailedError, UnavailableError
 from cache.folders import sync_data, sync_folder
 from cache.retries import Backoff
-from cache.threads import in_thread
+from cache.threads import in_thread, thread_pool
 
 # Any: the results of operations of all kinds.
 
@@ -52,6 +52,8 @@ class HostDatabase(Database):
     def __init__(self, folder: Path, clock: Clock, resources: ExitStack) -> None:
         super().__init__(clock, f"{socket.gethostname()}:{os.getpid()}", secrets.randbits(128))
         self._folder, self._resources = folder, resources
+        self._flusher = thread_pool("jobs")
+        """Its thread lasts for as long as something refers to it."""
         self._failure: StorageError | None = None
         self._own, self._blocking, self._long, self._copying = handles = [
             Handle(folder) for _ in range(4)
@@ -93,7 +95,7 @@ class HostDatabase(Database):
             await asyncio.sleep(next(pauses))
         outcomes, has_changed = done
         if has_changed and self._needs_disk(self._own, operations):
-            await in_thread(self._flush, self._own)
+            await in_thread(self._flush, self._own, pool=self._flusher)
         return outcomes
 
     def apply_blocking(self, operation: Operation[Any], timeout: float) -> list[Any]:
