@@ -9,6 +9,7 @@ import click
 
 from cache.cli.dashboard import dashboard, print_token
 from cache.cli.data import delete, get, incr, set_
+from cache.cli.entities import entities
 from cache.cli.inspecting import drain, ready, stats
 from cache.cli.joins import approve, pending, reject
 from cache.cli.moving import move
@@ -17,6 +18,7 @@ from cache.cli.options import app_options
 from cache.cli.outcome import INTERRUPTED, fail
 from cache.cli.raft import raft
 from cache.cli.runs import check, runs
+from cache.cli.schedules import schedules
 from cache.cli.serving import node
 
 
@@ -57,6 +59,8 @@ def demo(key_count: int, *, as_json: bool) -> None:
 
 
 runs.add_command(move)
+runs.add_command(schedules)
+runs.add_command(entities)
 for command in (node, members, stats, raft, ready, drain, get, set_, delete, incr, runs, check):
     cli.add_command(command)
 for command in (pending, approve, reject, dashboard, print_token, maps, keys, top, events, explain):

@@ -1,12 +1,16 @@
-"""`cache runs` and `cache check`: inspect and steer the durable work of this host."""
+"""`cache runs` and `cache check`: inspect and steer the runs of an application."""
 
 from __future__ import annotations
 
 import importlib
 import json
 import sys
+import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
@@ -16,11 +20,36 @@ from cache.cli.tables import duration, local_time, table
 from cache.errors import ConfigError
 
 if TYPE_CHECKING:
-    from cache.durable import App, Run, RunStatus
-    from cache.durable.reports import Report
+    from cache.durable import App, RunStatus, StepStatus
+
+# Any: the values of options, in this whole module.
+
+F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T")
 
 STATES: Final = ("waiting", "running", "changed", "done", "failed", "cancelled")
 ERROR_LENGTH_MAX: Final = 80
+
+
+class Change(NamedTuple):
+    """A method of `Run` and `Runs`, and the words for its outcomes."""
+
+    method: str
+    done: str
+    otherwise: str
+    states: tuple[str | None, ...] = (None,)
+    """The states that a bulk change searches. Unfinished runs could slip between two searches."""
+
+
+CANCEL: Final = Change("cancel", "cancelled", "has already ended")
+SEND: Final = Change("send", "signalled", "has already ended")
+PURGE: Final = Change("purge", "purged", "is not finished", ("done", "failed", "cancelled"))
+RETRY: Final = Change(
+    "retry",
+    "retried",
+    "has not failed, or is a step, which only its workflow can retry",
+    ("changed", "failed"),
+)
 
 
 def load_app(_: object, __: object, name: str) -> App:
@@ -81,31 +110,97 @@ app_option = click.option(
 )
 
 
+def _instant(_: object, __: object, text: str | None) -> float | None:
+    """Return the Unix seconds of a date, or of a duration before now."""
+    from cache.durations import parse_ttl
+
+    if text is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        return datetime.fromisoformat(text).timestamp()
+    with suppress(ValueError):
+        # A bare number could be a year or Unix seconds just as well.
+        if text[-1:].isalpha() and (ago := parse_ttl(text)) is not None:
+            return time.time() - ago
+    raise click.BadParameter(
+        f"write a time such as 2027-01-31T09:00, or an age such as 2h, not {text!r}"
+    )
+
+
+def condition_options(command: F) -> F:
+    """Add the options that select runs. Their names are those of `App.runs`."""
+    when: dict[str, Any] = {"metavar": "TIME", "callback": _instant}
+    for option in (
+        click.option("--until", **when, help="Only runs that were submitted before this time."),
+        click.option(
+            "--since", **when, help="Only runs since a time such as 2027-01-31T09:00, or 2h."
+        ),
+        click.option("--key", help="Only runs whose key or id begins with this."),
+        click.option("--state", type=click.Choice(STATES), help="Only runs in this state."),
+        click.option("--task", help="Only runs of this task."),
+    ):
+        command = option(command)
+    return command
+
+
+def selection_options(command: F) -> F:
+    """Add the ways to name the runs of a change: ids, conditions, or `--all`."""
+    every = click.option("--all", "is_all", is_flag=True, help="All runs, without any condition.")
+    return click.argument("run_ids", nargs=-1)(condition_options(every(app_option(command))))
+
+
+def on_app(app: App, work: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of `work` while the app runs, but not as a worker. No database is created."""
+
+    async def visit() -> T:
+        await app.start(worker=False, create=False)
+        try:
+            return await work()
+        finally:
+            await app.close()
+
+    return run(visit())
+
+
 @click.group()
 def runs() -> None:
     """Inspect and steer the runs of tasks. Only work in a Raft group needs running workers."""
 
 
 @runs.command("list")
-@click.option("--state", type=click.Choice(STATES), help="Show only runs in this state.")
-@click.option("--task", help="Show only runs of this task.")
+@condition_options
 @click.option("--limit", default=50, show_default=True, type=click.IntRange(min=1))
 @json_option
 @app_option
-def list_(*, state: str | None, task: str | None, limit: int, as_json: bool, app: App) -> None:
+def list_(*, limit: int, as_json: bool, app: App, **given: Any) -> None:
     """Show the latest runs, and the number of runs in each state."""
-    report = _report(app)
-    found = report.runs(state=state, task=task)
+    from cache.durable.runs import PAGE_MAX
+
+    async def read() -> tuple[list[RunStatus], dict[str, dict[str, int]]]:
+        selected, found = app.runs(**given), list["RunStatus"]()
+        while (size := min(limit + 1 - len(found), PAGE_MAX)) and (
+            page := await selected.list(size, before=found[-1].number if found else None)
+        ):
+            found += page
+        return found, await app.counts()
+
+    found, counts = on_app(app, read)
+    shown = found[:limit][::-1]
     if as_json:
-        _say_records({"counts": report.counts(), "runs": found[-limit:]})
+        say_records({"counts": counts, "runs": shown})
         return
-    rows = [
-        (one.id, one.task, one.state, local_time(one.submitted), _detail(one))
-        for one in found[-limit:]
-    ]
+    rows = [(one.id, one.task, one.state, local_time(one.submitted), _detail(one)) for one in shown]
     say(*table(("id", "task", "state", "submitted", ""), rows))
-    counts = (f"{sum(one.state == name for one in found):,} {name}" for name in STATES)
-    say(", ".join(one for one in counts if not one.startswith("0 ")) or "no runs")
+    totals = Counter[str]()
+    if any(given[name] is not None for name in ("key", "since", "until")):
+        totals.update(one.state for one in shown)
+        more = "; raise --limit to see older ones" * (len(found) > limit)
+    else:
+        for task in counts.keys() if given["task"] is None else counts.keys() & {given["task"]}:
+            totals.update(counts[task])
+        more = ""
+    states = [one for one in STATES if totals[one] and given["state"] in (None, one)]
+    say((", ".join(f"{totals[one]:,} {one}" for one in states) or "no runs") + more)
 
 
 @runs.command()
@@ -114,15 +209,20 @@ def list_(*, state: str | None, task: str | None, limit: int, as_json: bool, app
 @app_option
 def show(run_id: str, *, as_json: bool, app: App) -> None:
     """Show one run, with its steps as a timeline."""
-    report = _report(app)
-    if (status := report.run(run_id)) is None:
+    from cache.durable import UnknownRunError
+
+    async def read() -> tuple[RunStatus, list[StepStatus]] | None:
+        with suppress(UnknownRunError):
+            return await app.run(run_id).status(), await app.steps(run_id)
+        return None
+
+    if (found := on_app(app, read)) is None:
         fail(f"no run has the id {run_id}; finished runs are removed after a while", NOT_FOUND)
-    steps, trace = report.steps(run_id), report.traceback(run_id)
+    status, steps = found
     if as_json:
-        _say_records({"run": status, "steps": steps, "traceback": trace})
+        say_records({"run": status, "steps": steps, "traceback": status.traceback or ""})
         return
-    detail = _detail(status, None)
-    say(f"{status.id}  {status.task}  {status.state}  {detail}".rstrip())
+    say(f"{status.id}  {status.task}  {status.state}  {_detail(status, None)}".rstrip())
     say(f"submitted {local_time(status.submitted)}, last worker {status.member or 'none'}")
     rows = []
     for step in steps:
@@ -136,57 +236,34 @@ def show(run_id: str, *, as_json: bool, app: App) -> None:
                 (step.place, name, "", "", "" if step.kind == "gather" else f"waits{until}")
             )
     say(*table(("step", "name", "started", "took", ""), rows))
-    if trace and status.state != "done":
-        say(*trace.split("\n"))
+    if status.traceback:
+        say(*status.traceback.split("\n"))
 
 
 @runs.command()
-@json_option
-@app_option
-def schedules(*, as_json: bool, app: App) -> None:
-    """Show the cron schedules and the singletons."""
-    report = _report(app)
-    crons, singletons = report.schedules(), report.singletons()
-    if as_json:
-        _say_records({"schedules": crons, "singletons": singletons})
-        return
-    due = [
-        (
-            one.name,
-            f"{one.when} {one.zone}",
-            local_time(one.next) or "removed",
-            "" if one.last is None else f"{one.last.state} {local_time(one.last.submitted)}",
-            str(one.missed),
-        )
-        for one in crons
-    ]
-    say(*table(("schedule", "when", "next", "last", "missed"), due))
-    rows = [(one.name, one.member, local_time(one.since), one.error or "") for one in singletons]
-    say(*table(("singleton", "worker", "since", "last error"), rows))
-    if not crons and not singletons:
-        say("no schedules or singletons")
+@click.option("--failed", metavar="TASK", help="The same as --state failed --task TASK.")
+@selection_options
+def retry(*, failed: str | None, **given: Any) -> None:
+    """Continue failed runs, by their ids or by conditions. They keep their successful steps."""
+    if failed is not None:
+        if given["task"] is not None or given["state"] is not None:
+            fail("--failed TASK stands for --state and --task; leave those out", USAGE)
+        given |= {"task": failed, "state": "failed"}
+    _change_selected(RETRY, **given)
 
 
 @runs.command()
-@click.argument("run_ids", nargs=-1)
-@click.option("--failed", "task", metavar="TASK", help="Retry all failed runs of this task.")
-@app_option
-def retry(run_ids: tuple[str, ...], *, task: str | None, app: App) -> None:
-    """Continue failed runs. They keep their successful steps."""
-    if bool(run_ids) == (task is not None):
-        fail("name either runs, or a task with --failed", USAGE)
-    if task is not None:
-        run_ids = tuple(one.id for one in _report(app).runs(state="failed", task=task))
-    reason = "has not failed, or is a step, which only its workflow can retry"
-    _change(app, run_ids, lambda one: one.retry(), "retried", reason)
+@selection_options
+def cancel(**given: Any) -> None:
+    """Cancel unfinished runs, by their ids or by conditions."""
+    _change_selected(CANCEL, **given)
 
 
 @runs.command()
-@click.argument("run_ids", nargs=-1, required=True)
-@app_option
-def cancel(run_ids: tuple[str, ...], *, app: App) -> None:
-    """Cancel runs."""
-    _change(app, run_ids, lambda one: one.cancel(), "cancelled", "has already ended")
+@selection_options
+def purge(**given: Any) -> None:
+    """Remove finished runs now, by their ids or by conditions. Their keys can then run again."""
+    _change_selected(PURGE, **given)
 
 
 @runs.command()
@@ -200,7 +277,7 @@ def send(run_id: str, name: str, value: str, *, app: App) -> None:
         decoded = json.loads(value)
     except ValueError:
         fail(f"{value} is not JSON; write text as '\"{value}\"'", USAGE)
-    _change(app, [run_id], lambda one: one.send(name, decoded), "signalled", "has already ended")
+    _change_each(app, [run_id], SEND, name, decoded)
 
 
 @runs.command()
@@ -218,13 +295,14 @@ def salvage(*, app: App) -> None:
 @click.argument("app", metavar="MODULE:NAME", callback=load_app)
 @json_option
 def check(app: App, *, as_json: bool) -> None:
-    """Replay this host's unfinished and failed runs against new code, before a deploy.
+    """Replay the unfinished and failed runs against new code, before a deploy.
 
-    No step is executed. Exits with 1 if a run would have to wait for other code.
+    No step is executed. Exits with 1 if a run would have to wait for other code, if two tasks share a
+    name, or if stored entities have no class.
     """
     differences = run(app.check())
     if as_json:
-        _say_records(differences)
+        say_records(differences)
     else:
         lines = [
             f"{one.run}  {one.task}: {one.text}" if one.run else one.text for one in differences
@@ -234,57 +312,70 @@ def check(app: App, *, as_json: bool) -> None:
         raise SystemExit(NOT_FOUND)
 
 
-def _report(app: App) -> Report:
-    report = run(app.report())
-    for text in report.unreadable:
-        warn(text)
-    return report
+def say_records(value: object) -> None:
+    """Print dataclasses as JSON."""
+    import msgspec
+
+    say_json(msgspec.to_builtins(value))
 
 
-def _change(
-    app: App,
-    run_ids: Sequence[str],
-    change: Callable[[Run[Any]], Awaitable[bool]],  # Any: the result is not read
-    done: str,
-    otherwise: str,
+def _change_selected(
+    change: Change, *, run_ids: Sequence[str], is_all: bool, app: App, **given: Any
 ) -> None:
-    """Apply `change` to each run. Exit with 1 if one is unknown, or was not changed."""
+    has_condition = any(value is not None for value in given.values())
+    if bool(run_ids) + has_condition + is_all != 1:
+        fail("name either runs, or conditions such as --task and --state, or --all", USAGE)
+    if run_ids:
+        return _change_each(app, run_ids, change)
+
+    async def change_all() -> int:
+        states: Sequence[Any] = [given["state"]] if given["state"] else change.states
+        selections = [app.runs(**given | {"state": state}) for state in states]
+        return sum([await getattr(one, change.method)() for one in selections])
+
+    return _say_count(on_app(app, change_all), change)
+
+
+def _change_each(app: App, run_ids: Sequence[str], change: Change, *arguments: object) -> None:
+    """Exit with 1 if a run is unknown, or was not changed."""
     from cache.durable import UnknownRunError
 
     async def change_all() -> int:
         count = 0
-        await app.start(worker=False, create=False)
-        try:
-            for run_id in run_ids:
-                try:
-                    if await change(app.run(run_id)):
-                        count += 1
-                    else:
-                        warn(f"run {run_id} {otherwise}")
-                except UnknownRunError as error:
-                    warn(str(error))
-        finally:
-            await app.close()
+        for run_id in run_ids:
+            try:
+                if await getattr(app.run(run_id), change.method)(*arguments):
+                    count += 1
+                else:
+                    warn(f"run {run_id} {change.otherwise}")
+            except UnknownRunError as error:
+                warn(str(error))
         return count
 
-    count = run(change_all())
-    say(f"{count:,} {'run' if count == 1 else 'runs'} {done}")
+    _say_count(count := on_app(app, change_all), change)
     if count < len(run_ids):
         raise SystemExit(NOT_FOUND)
 
 
+def _say_count(count: int, change: Change) -> None:
+    say(f"{count:,} {'run' if count == 1 else 'runs'} {change.done}")
+
+
 def _detail(status: RunStatus, length_max: int | None = ERROR_LENGTH_MAX) -> str:
-    from cache.durable.reports import WAITS
+    """Return the step, the progress, the reason to wait and the error of a run, as far as it has them."""
+    from cache.durable.statuses import WAITS
 
-    error = " ".join((status.error or "").split())[:length_max]
-    if status.why is None:
-        return error
-    signals = f" ({', '.join(status.signals)})" if status.signals else ""
-    until = "" if status.until is None else f" until {local_time(status.until)}"
-    return f"{WAITS[status.why]}{signals}{until}  {error}".rstrip()
-
-
-def _say_records(value: object) -> None:
-    import msgspec
-
-    say_json(msgspec.to_builtins(value))
+    parts = [f"in {status.step}"] if status.step and status.state == "running" else []
+    if (progress := status.progress) is not None and status.state != "done":
+        total = "" if progress.total is None else f"/{progress.total:,.15g}"
+        parts.append(f"{progress.done:,.15g}{total} {progress.text}".rstrip())
+    if status.why is not None:
+        signals = f" ({', '.join(status.signals)})" if status.signals else ""
+        until = "" if status.until is None else f" until {local_time(status.until)}"
+        parts.append(f"{WAITS[status.why]}{signals}{until}")
+    if status.is_cleaning_up:
+        parts.append("cleans up")
+    error = " ".join((status.error or "").split())
+    if length_max is not None and len(error) > length_max:
+        error = f"{error[: length_max - 1]}…"
+    return "  ".join([*parts, error]).rstrip()

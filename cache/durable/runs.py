@@ -106,6 +106,10 @@ class Run(Generic[R]):
         """
         return await self._change("retry", Retry(self.id))
 
+    async def purge(self) -> bool:
+        """Remove a finished run now, which also frees its key; return False if it is unfinished."""
+        return await self._change("purge", Purge(self.id))
+
     async def _change(self, name: str, change: Change) -> bool:
         if (branch := current_branch(name)) is None:
             return await _apply_once(self._session.running(), change)
