@@ -19,8 +19,9 @@ from cache.cluster.monitoring.observer import REQUEST_TIMEOUT, Observer
 from cache.cluster.monitoring.port import HttpPort
 from cache.cluster.monitoring.prometheus import task_exposition
 from cache.durable import App
-from cache.durable.reports import Report
+from cache.durable.board import Board
 from cache.errors import CacheError, ConfigError, UnavailableError
+from cache.flights import SingleFlight
 
 # Any: JSON or MessagePack values, in this whole module.
 
@@ -29,30 +30,27 @@ SCRAPE_TIMEOUT: Final = 8.0
 
 
 class VisitedWork:
-    """A `WorkSource` that joins the workers only for a change, so that it never keeps a shard."""
+    """A `WorkSource` whose app runs, but not as a worker, from the first request until `stack` closes."""
 
     def __init__(self, app: App, stack: AsyncExitStack) -> None:
         self._app = app
-        self._stack = stack
-        self._read: Callable[[], Awaitable[Report]] | None = None
-        self._board = app._board(self._report)
-        self.read = self._board.read
-        self._changing = asyncio.Lock()
-        """Guards the start and the stop of the app."""
+        self._board = Board(app._session)
+        self._starts: SingleFlight[None] = SingleFlight()
+        stack.push_async_callback(app.close)
 
-    async def _report(self) -> Report:
-        if self._read is None:  # This fails until a worker has created the store.
-            self._read = await self._stack.enter_async_context(self._app._reading())
-        return await self._read()
+    async def read(self, name: str, query: Mapping[str, Any]) -> Any:
+        """See `WorkSource.read`."""
+        await self._starts.run("start", self._start)
+        return await self._board.read(name, query)
 
     async def change(self, action: str, body: Mapping[str, Any]) -> str:
         """See `WorkSource.change`."""
-        async with self._changing:
+        await self._starts.run("start", self._start)
+        return await self._board.change(action, body)
+
+    async def _start(self) -> None:
+        if self._app._session.client is None:  # This fails until a worker has created the database.
             await self._app.start(worker=False, create=False)
-            try:
-                return await self._board.change(action, body)
-            finally:
-                await self._app.close()
 
 
 async def serve(

@@ -1,281 +1,153 @@
-"""The data and the buttons of the dashboard's page on durable work. docs/dashboard.md lists the fields.
+"""The endpoints and the buttons of the dashboard's page on durable work. docs/dashboard.md lists the fields.
 
-Everything derives from `Report`, so it holds no arguments, results or state. Rates and durations cover only
-the runs that are still remembered.
+They show no arguments, results or state.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from xxhash import xxh3_64_hexdigest
-
 from cache.cluster.monitoring.shared_read import SharedRead
-from cache.cluster.monitoring.words import many, span
-from cache.durable.catalog import TaskSpec
+from cache.cluster.monitoring.words import many
+from cache.durable.config import check_run_id
+from cache.durable.data.overview import ReadTimeline, origin_of
+from cache.durable.data.requests import Retry
+from cache.durable.data.rows import RunState, StepKind
 from cache.durable.errors import UnknownRunError
-from cache.durable.records import RunState, StepKind, Why
-from cache.durable.reports import WAITS, Report, RunStatus, StepStatus
-from cache.durable.tasks import Run
+from cache.durable.runs import Run, Runs
+from cache.durable.session import Session
+from cache.durable.statuses import WAITS, RunStatus, StepStatus, statuses_of, timeline_of
+from cache.durable.summaries import ROWS_MAX, Json, faults_of, is_same_code, summarize
+from cache.durable.values import LED_TO
 from cache.errors import ConfigError
-from cache.threads import in_thread
 
-Json = dict[str, Any]  # Any: JSON values, and the unread results of runs, in this whole module
+# Any: JSON values, in this whole module.
 
 FRESH: Final = 0.9
 BUSY_SHARE: Final = 0.1
-"""A report is reused for `FRESH` seconds, or so long that reading takes at most this share of the time."""
+"""A summary is reused for `FRESH` seconds, or so long that reading takes at most this share of the time."""
 
 AGE_MAX: Final = 60.0
-"""Seconds for which a report is reused at most, because a read is also slow if the store stalls once."""
+"""Seconds for which it is reused at most, because a read is also slow if the database stalls once."""
 
-RATE_WINDOW: Final = 60.0
-"""Seconds over which ended runs are counted. It is below the default of `keep_finished`."""
-
-OVERDUE: Final = 30.0
-"""Seconds for which runs may be due, while none runs or ends, before that is a problem."""
-
-ROWS_MAX: Final = 50
-IDS_MAX: Final = 20
-RETRIES_AT_ONCE: Final = 32
-ERROR_LENGTH_MAX: Final = 300
-
-KINDS: Final = {Why.DELAY: "sleep"}
-"""Reasons to wait that the page shows under another name."""
+PAGE: Final = 20
 
 
 class Board:
-    """The `WorkSource` of one application.
+    """The `WorkSource` of an app that runs whenever this is called. It needs neither a worker nor code."""
 
-    Args:
-        report: reads all stored work.
-        run: returns the handle of a run.
-        tasks: the declared tasks, by name. Without them, it is unknown whether the code has changed.
-    """
-
-    def __init__(
-        self,
-        report: Callable[[], Awaitable[Report]],
-        run: Callable[[str], Run[Any]],
-        tasks: Mapping[str, TaskSpec],
-    ) -> None:
-        self._report = report
-        self._run = run
-        self._tasks = tasks
-        self._pages = SharedRead(
-            self._read_pages, lambda took: min(max(FRESH, took / BUSY_SHARE), AGE_MAX)
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._summary = SharedRead(
+            lambda: summarize(session.running()),
+            lambda took: min(max(FRESH, took / BUSY_SHARE), AGE_MAX),
         )
 
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
         """See `WorkSource.read`."""
-        pages = await self._pages.get()
-        return pages.run(query.get("id", "")) if name == "run" else pages.responses[name]
+        if name == "run":
+            return await self._run(check_run_id(query.get("id")))
+        if name == "runs":
+            return await self._find(query)
+        return (await self._summary.get())[name]
 
     async def change(self, action: str, body: Mapping[str, Any]) -> str:
         """See `WorkSource.change`."""
         try:
-            if action == "retry" and "causes" in body:
-                return await self._retry_causes(body["causes"], body.get("until"))
-            run = self._run(_text(body, "run"))
+            if action == "retry" and "run" not in body:
+                return await self._retry_failed(body)
+            run = Run[Any](self._session, check_run_id(_text(body, "run")))
             if action == "retry":
                 is_done, said = await run.retry(), "begins again"
             elif action == "cancel":
                 is_done, said = await run.cancel(), "is cancelled"
             else:
-                is_done, said = (
-                    await run.send(_text(body, "signal"), body.get("value")),
-                    "has the signal",
-                )
+                is_done = await run.send(_text(body, "signal"), body.get("value"))
+                said = "has the signal"
         except UnknownRunError as error:
             raise ConfigError(str(error)) from error
         finally:
-            self._pages.outdate()
+            self._summary.outdate()
         if not is_done:
             reason = "not failed, or is a step, which only its workflow can retry"
             raise ConfigError(f"{run.id} has {reason if action == 'retry' else 'already ended'}")
         return f"{run.id} {said}."
 
-    async def _retry_causes(self, causes: object, until: object) -> str:
+    async def _retry_failed(self, body: Mapping[str, Any]) -> str:
         """Retry the runs that had failed by `until`, so that only those on the screen are affected."""
-        if not isinstance(causes, list) or not isinstance(until, int | float):
-            raise ConfigError("retry needs a run, or a list of causes and the time `until`")
-        self._pages.outdate()
-        failed = (await self._pages.get()).failed.items()
-        ids = [
-            r.id
-            for cause, runs in failed
-            if cause in causes
-            for r in runs
-            if (r.ended or 0) <= until
-        ]
+        is_all, causes, until = body.get("all") is True, body.get("causes", []), body.get("until")
+        if not (isinstance(causes, list) and (is_all or causes) and isinstance(until, int | float)):
+            raise ConfigError("retry needs a `run`, or the time `until` with `causes` or `all`")
+        client, outcomes = self._session.running(), {True: 0, False: 0}
 
-        async def retry(run_id: str) -> bool:
+        async def retry(run_id: str) -> None:
             with suppress(UnknownRunError):
-                return await self._run(run_id).retry()
-            return False
+                outcomes[await client.call(Retry(run_id))] += 1
 
-        count = 0
-        for start in range(0, len(ids), RETRIES_AT_ONCE):
-            batch = map(retry, ids[start : start + RETRIES_AT_ONCE])
-            # All must end before an error is raised, because the caller may then close the app.
-            for result in await asyncio.gather(*batch, return_exceptions=True):
-                if isinstance(result, BaseException):
-                    raise result
-                count += result
-        return f"{many(count, 'run begins', 'runs begin')} again."
+        async for page in faults_of(client):
+            ids = [f.id for f in page if f.ended <= until and (is_all or f.cause in causes)]
+            for error in await asyncio.gather(*map(retry, reversed(ids)), return_exceptions=True):
+                if error is not None:
+                    raise error
+        said = f"{many(outcomes[True], 'run begins', 'runs begin')} again."
+        rest = f" {many(outcomes[False], 'step')} can only be retried by a workflow."
+        return said + rest * bool(outcomes[False])
 
-    async def _read_pages(self) -> _Pages:
-        return await in_thread(_Pages, await self._report(), dict(self._tasks), pool="reports")
-
-
-class _Pages:
-    """The responses for one report. A thread builds them, because that visits every run."""
-
-    def __init__(self, report: Report, tasks: Mapping[str, TaskSpec]) -> None:
-        self._report, self._tasks, self._now = report, tasks, report.now
-        runs = report.runs()
-        by_task: dict[str, list[RunStatus]] = {name: [] for name in tasks}
-        by_task |= _grouped(runs, lambda run: run.task)
-        self.failed = _grouped((run for run in runs if run.state is RunState.FAILED), self._cause)
-        waiting = _grouped((run for run in runs if _kind(run)), _reason)
-        self.responses: Json = {
-            "work": self._summary(runs, len(by_task)),
-            "failed": [self._failure(*item) for item in _largest(self.failed)],
-            "waiting": [_waiting(*item) for item in _largest(waiting)],
-            "tasks": [self._task(*item) for item in by_task.items()],
-            "schedules": self._schedules(by_task),
-            "singletons": [
-                {"name": one.name, "on": one.member, "since": one.since, "why": one.error}
-                for one in report.singletons()
-            ],
-        }
-
-    def _summary(self, runs: list[RunStatus], task_count: int) -> Json:
-        running = [run.member for run in runs if self._executes(run)]
-        since = self._now - OVERDUE
-        due = [
-            at
-            for run in runs
-            if run.why is Why.QUEUE
-            and (at := max(run.submitted, self._report.stored[run.id].record.due)) < since
-        ]
-        problems, todo = [], "Start a worker."
-        if self._report.is_abandoned:
-            title, detail = "No worker is running.", "Runs and schedules wait until one starts."
-            problems.append({"level": "act", "title": title, "detail": detail, "todo": todo})
-        elif due and not running and not any((run.ended or 0) > since for run in runs):
-            detail = f"{many(len(due), 'run is', 'runs are')} due, for up to {span(self._now - min(due))}."
-            title = "No worker starts the due runs."
-            problems.append({"level": "act", "title": title, "detail": detail, "todo": todo})
+    async def _find(self, query: Mapping[str, Any]) -> Json:
+        """Return a page of runs. `find` is the name of a task, or the beginning of an id or a key."""
+        given = {name: query.get(name) or None for name in ("task", "state", "key")}
+        text, before = query.get("find"), query.get("before", "")
+        if before and not (before.isdecimal() and len(before) < 19):
+            raise ConfigError("`before` must be the `next` of the previous page")
+        found: dict[int, RunStatus] = {}
+        for more in ({"task": text[:256]}, {"key": text}) if text else ({},):
+            runs = Runs(self._session, **given | more)
+            for run in await runs.list(PAGE + 1, before=int(before) if before else None):
+                found[run.number] = run
+        numbers = sorted(found, reverse=True)
         return {
-            "now": self._now,
-            "declared": task_count,
-            "members": len(set(running)),
-            "rate": self._rate(runs),
-            "running": len(running),
-            "problems": problems,
+            "runs": [_row(found[number]) for number in numbers[:PAGE]],
+            "next": numbers[PAGE - 1] if len(numbers) > PAGE else None,
         }
 
-    def _executes(self, run: RunStatus) -> bool:
-        """Return whether a run executes now. The runs of a killed worker are still stored as running."""
-        return run.state is RunState.RUNNING and not self._report.is_abandoned
-
-    def _rate(self, runs: list[RunStatus]) -> float:
-        return sum((run.ended or 0) > self._now - RATE_WINDOW for run in runs) / RATE_WINDOW
-
-    def _failed_step(self, run: RunStatus) -> str | None:
-        steps = self._report.steps(run.id)
-        return steps[-1].name if steps and steps[-1].state is RunState.FAILED else None
-
-    def _cause(self, run: RunStatus) -> str:
-        """Return one id for errors that differ only in numbers and quoted text."""
-        error = re.sub(r"\d+|'[^']*'", "", (run.error or "")[:ERROR_LENGTH_MAX])
-        return xxh3_64_hexdigest(ascii((run.task, self._failed_step(run), error)).encode())
-
-    def _is_same_code(self, run: RunStatus) -> bool | None:
-        spec = self._tasks.get(run.task)
-        return None if spec is None or run.code is None else spec.code == run.code
-
-    def _failure(self, cause: str, runs: list[RunStatus]) -> Json:
-        last = max(runs, key=lambda run: run.ended or 0)
-        return {
-            **_row(cause, runs),
-            "step": self._failed_step(last),
-            "error": (last.error or "")[:ERROR_LENGTH_MAX],
-            "first": min(run.ended or 0 for run in runs),
-            "last": last.ended,
-            "same_code": self._is_same_code(last),
-        }
-
-    def _task(self, name: str, runs: list[RunStatus]) -> Json:
-        states = Counter(run.state.value for run in runs)
-        running = sum(map(self._executes, runs))
-        interrupted = states["running"] - running
-        took = sorted(r.ended - r.submitted for r in runs if r.ended and r.state is RunState.DONE)
-        return {
-            "name": name,
-            "rate": self._rate(runs),
-            "p50": took[len(took) // 2] if took else None,
-            "p99": took[len(took) * 99 // 100] if took else None,
-            "running": running,
-            "waiting": interrupted + states["waiting"] + states["changed"],
-            "due": interrupted + sum(run.why in (Why.QUEUE, Why.WORKER, Why.CODE) for run in runs),
-            "failed": states["failed"],
-        }
-
-    def _schedules(self, by_task: Mapping[str, list[RunStatus]]) -> list[Json]:
-        ticks = {RunState.DONE: "ok", RunState.FAILED: "failed"}
-        return [
-            {
-                "name": one.name,
-                "when": f"{one.when} {one.zone}",
-                "next": one.next,
-                "last": one.last
-                and {
-                    "at": one.last.submitted,
-                    "took": one.last.ended and one.last.ended - one.last.submitted,
-                },
-                "ticks": [ticks[r.state] for r in by_task.get(one.name, ()) if r.state in ticks][
-                    -8:
-                ],
-                "missed": one.missed,
-                "why": "no worker ran, or the task was still busy" if one.missed else None,
-            }
-            for one in self._report.schedules()
-        ]
-
-    def run(self, run_id: str) -> Json | None:
+    async def _run(self, run_id: str) -> Json | None:
         """Return one run with its timeline, or None if it is not remembered."""
-        if (run := self._report.run(run_id)) is None:
+        if (found := await self._session.running().call(ReadTimeline(run_id, ROWS_MAX))) is None:
             return None
-        steps = [one for one in self._report.steps(run_id) if one.kind is not StepKind.GATHER]
-        # Open and failed steps come first, then the latest ones.
-        ranked = sorted(
-            enumerate(steps), key=lambda item: (item[1].state is RunState.DONE, -item[0])
-        )
-        shown = [
-            _step(run, step) for _, step in sorted(ranked[:ROWS_MAX], key=lambda item: item[0])
-        ]
-        if not shown or (
-            run.state is not RunState.CANCELLED and all(s["state"] != run.state for s in shown)
+        [run] = statuses_of(found.page)
+        steps = [_step(run, step) for step in timeline_of(found.steps)]
+        if not steps or (
+            run.state is not RunState.CANCELLED and all(s["state"] != run.state for s in steps)
         ):
-            shown.append(_body(run))
-        return {
-            "id": run.id,
-            "task": run.task,
-            "state": run.state,
-            "submitted": run.submitted,
-            "ended": run.ended,
+            steps.append(_body(run))
+        stored = found.page.runs[0].details.failure if run.traceback else None
+        step, failure = origin_of(stored, found.steps)
+        inner = f"{failure.trace}{failure}{LED_TO}" if step and failure else ""
+        return _row(run) | {
             "on": run.member,
-            "same_code": self._is_same_code(run),
-            "steps": shown,
-            "left_out": max(0, len(steps) - ROWS_MAX),
+            "same_code": is_same_code(found.page.workers, run.task, run.code),
+            "error": failure and failure.root,
+            "traceback": run.traceback and inner + run.traceback,
+            "steps": steps,
+            "left_out": found.left_out,
         }
+
+
+def _row(run: RunStatus) -> Json:
+    progress = run.progress
+    return {
+        "id": run.id,
+        "task": run.task,
+        "state": run.state,
+        "submitted": run.submitted,
+        "ended": run.ended,
+        "step": run.step,
+        "progress": progress
+        and {"done": progress.done, "total": progress.total, "text": progress.text},
+    }
 
 
 def _step(run: RunStatus, step: StepStatus) -> Json:
@@ -299,62 +171,18 @@ def _step(run: RunStatus, step: StepStatus) -> Json:
 
 
 def _body(run: RunStatus) -> Json:
-    """Return a line for the task's own code, whose attempts are not recorded."""
-    is_changed = run.state is RunState.CHANGED
-    waits = run.why and f"Waits {WAITS[run.why]}."
+    """Return a line for the task's own code, or for the step that it makes, which has no record yet."""
     return {
         "place": "",
-        "name": run.task,
-        "kind": "sleep" if _kind(run) == "sleep" else "call",
+        "name": (run.state is RunState.RUNNING and run.step) or run.task,
+        "kind": "sleep" if run.why in ("delay", "sleep") else "call",
         "state": "next" if run.state is RunState.CANCELLED else run.state,
         "until": run.until,
-        "why": run.error if is_changed else waits,
-        "error": None if is_changed else run.error and run.error[:ERROR_LENGTH_MAX],
+        "why": run.error
+        if run.state is RunState.CHANGED
+        else run.why and f"Waits {WAITS[run.why]}.",
         "attempts": [],
     }
-
-
-def _kind(run: RunStatus) -> str | None:
-    """Return why a run waits, or None if it does not."""
-    if run.state is RunState.CHANGED:
-        return "changed"
-    return None if run.why is None else KINDS.get(run.why, run.why.value)
-
-
-def _reason(run: RunStatus) -> str:
-    return f"{run.task} {_kind(run)} {' '.join(run.signals)}"
-
-
-def _waiting(reason: str, runs: list[RunStatus]) -> Json:
-    first, kind = runs[0], _kind(runs[0])
-    return {
-        **_row(reason, runs),
-        "kind": kind,
-        "waits": WAITS[first.why] if first.why else "for code that fits",
-        "signal": ", ".join(first.signals) or None,
-        "why": (first.error or "")[:ERROR_LENGTH_MAX] if kind in ("changed", "retry") else None,
-        "since": first.submitted,
-        "next": min((run.until for run in runs if run.until), default=None),
-        "level": "look" if kind in ("changed", "code") else None,
-    }
-
-
-def _row(name: str, runs: list[RunStatus]) -> Json:
-    ids = [run.id for run in runs[:IDS_MAX]]
-    return {"id": name, "task": runs[0].task, "count": len(runs), "runs": ids}
-
-
-def _grouped(
-    runs: Iterable[RunStatus], key: Callable[[RunStatus], str]
-) -> dict[str, list[RunStatus]]:
-    groups: dict[str, list[RunStatus]] = {}
-    for run in runs:
-        groups.setdefault(key(run), []).append(run)
-    return groups
-
-
-def _largest(groups: Mapping[str, list[RunStatus]]) -> list[tuple[str, list[RunStatus]]]:
-    return sorted(groups.items(), key=lambda item: -len(item[1]))[:ROWS_MAX]
 
 
 def _text(body: Mapping[str, Any], name: str) -> str:

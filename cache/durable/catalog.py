@@ -199,6 +199,7 @@ class Catalog:
                 one.on,
                 one.rate,
                 name in self.schedules,
+                one.code,
             )
             for name, one in self.tasks.items()
         }

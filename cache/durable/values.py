@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping
@@ -34,6 +35,9 @@ T = TypeVar("T")
 
 TEXT_MAX: Final = 2000
 """Characters that are kept of an exception's message, and of its traceback."""
+
+LED_TO: Final = "\nThat led to:\n"
+"""Separates the root cause in a trace from the frames of the exception itself."""
 
 CAUSES_MAX: Final = 16
 """Causes of an exception that are followed. They can form a cycle."""
@@ -300,6 +304,15 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return f"{self.kind}: {self.message}" if self.message else self.kind
 
     @property
+    def root(self) -> str:
+        """The exception that `raise … from` or a group has wrapped, or else this one."""
+        inner, is_wrapped, _ = self.trace.partition(LED_TO)
+        if not is_wrapped:
+            return str(self)
+        lines = itertools.dropwhile(lambda line: line.startswith(" "), inner.split("\n"))
+        return "\n".join(lines).removesuffix(": ")
+
+    @property
     def retry_after(self) -> float:
         """The least number of seconds before the next attempt, see `RetryLaterError`."""
         if (RetryLaterError.__module__, RetryLaterError.__qualname__) not in self.bases:
@@ -449,13 +462,14 @@ def _full_trace(error: Exception) -> str:
     if (root := _read(_root_cause, error, error)) is error:
         return _trace(error)
     cause = f"{_trace(root)}{type(root).__qualname__}: {message_of(root)}"
-    return f"{cause}\nThat led to:\n{_trace(error)}"
+    return f"{cause}{LED_TO}{_trace(error)}"
 
 
 def _trace(error: Exception) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     foreign = [one for one in frames if not one.filename.startswith(PACKAGE)]
-    return "".join(traceback.format_list(foreign))[-TEXT_MAX:]
+    text = "".join(traceback.format_list(foreign))
+    return text if len(text) <= TEXT_MAX else f"  …{text[3 - TEXT_MAX :]}"
 
 
 def _root_cause(error: Exception) -> Exception:
@@ -471,7 +485,11 @@ def _root_cause(error: Exception) -> Exception:
 
 def message_of(error: BaseException) -> str:
     """Return the text of an exception in a form that can be stored; empty if its `__str__` raises."""
-    return _read(lambda one: _valid(str(one)[:TEXT_MAX]), error, "")
+    return _read(lambda one: _valid(_cut(str(one))), error, "")
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= TEXT_MAX else f"{text[: TEXT_MAX - 1]}…"
 
 
 def _valid(text: str) -> str:

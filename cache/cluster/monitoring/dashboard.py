@@ -57,7 +57,7 @@ class Dashboard:
         self._changes: deque[_Change] = deque(maxlen=CHANGES_MAX)
         self.reads: dict[str, Endpoint] = {
             **observer.endpoints(),
-            **{name: partial(self._read_work, name) for name in (*LISTS, "run")},
+            **{name: partial(self._read_work, name) for name in (*LISTS, "run", "runs")},
             "events": self._events,
             "work": self._summary,
         }

@@ -336,6 +336,8 @@ class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
     rate: tuple[int, float] | None = None
     """A number of starts, and the seconds in which they may happen."""
     is_scheduled: bool = False
+    code: int = 0
+    """Hash of the task's source."""
 
 
 class Offer(msgspec.Struct, frozen=True):

@@ -75,6 +75,7 @@ class Database:
         """Change this process's pulse, and return those of `workers`, without the ones known to be dead.
 
         A pulse is any value that changes at least every second while its process calls this method.
+        A process that has not called `enter` only reads them.
 
         Raises:
             CacheError: the others may not have seen this pulse.

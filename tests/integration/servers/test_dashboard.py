@@ -22,13 +22,12 @@ from cache.cluster.credentials import user_token
 from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.ports import Ports
-from cache.durable import App, TaskFailedError, Tick, signal
+from cache.durable import App, TaskFailedError, Tick, progress, signal
 from cache.durable.board import Board
 from cache.errors import (
     ConfigError,
     NoQuorumError,
     OperationTimeoutError,
-    StorageError,
     UnavailableError,
 )
 from cache.testing import TestCluster, cluster_test
@@ -40,6 +39,16 @@ from tests.integration.http_client import fetch
 TOKEN = "a-long-token"
 HOSTILE = "<img src=x onerror=alert(1)>"
 FIRST, WHO, COPIES, RESTART = (f"#ask .q:nth-child({number})" for number in range(1, 5))
+OFF_THE_SCREEN = """[...document.querySelectorAll("main button, main td")]
+    .filter(one => one.getBoundingClientRect().right > innerWidth).map(one => one.innerText)"""
+DYING_WORKER = """
+import os, sys
+from cache.durable import App, SyncApp
+
+app = App(sys.argv[1])
+die = app.task(lambda: os._exit(9), name="die")
+SyncApp(app).submit(die).result()
+"""
 
 
 @needs_chromium
@@ -104,7 +113,7 @@ def declare(app: App, broken: list[bool]) -> Any:
     @app.task(retries=1, backoff=0.01)
     async def charge(number: int) -> None:
         if broken:
-            raise ConnectionError(f"the bank did not answer for card {number}")
+            raise ConnectionError("the bank did not answer")
 
     @app.task(retries=0)
     async def order(number: int) -> bool:
@@ -194,16 +203,78 @@ def test_the_command_says_when_the_application_does_not_run(tmp_path: Path) -> N
     assert (3, True) == (done.returncode, b"start the application first" in done.stderr)
 
 
-async def test_the_command_joins_for_a_change_but_not_as_a_worker(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    app, start = App("local://"), AsyncMock(side_effect=StorageError("enough"))
-    monkeypatch.setattr(App, "start", start)
+@needs_chromium
+async def test_an_operator_finds_runs_and_retries_all_that_failed(tmp_path: Path) -> None:
+    url, broken = f"cluster://siblings/d2shop?directory={tmp_path}&data_dir={tmp_path}", [True]
+    app, name, may_end = App(url), "send_the_monthly_statement_to_a_customer", asyncio.Event()
 
-    with pytest.raises(StorageError, match="enough"):
-        await VisitedWork(app, AsyncExitStack()).change("cancel", {"run": "order-1"})
+    @app.task(name=name, retries=0)
+    async def statement(number: int) -> None:
+        if broken:
+            raise RuntimeError("not sent") from OSError(f"{HOSTILE} {number % 70}")
 
-    start.assert_awaited_once_with(worker=False, create=False)
+    @app.task
+    async def convert() -> None:
+        progress(3, 10, "pages")
+        await may_end.wait()
+
+    @app.task
+    async def publish() -> str:
+        await convert()
+        return await signal("title", str)
+
+    @app.cron("0 3 * * *", name=name.replace("send", "sort"))
+    async def nightly(tick: Tick) -> None: ...
+
+    async with app, command("--work", url) as address, browser() as page:
+        await fail(statement, *range(84))
+        book = await publish.options(key="book").submit()
+        await page.open(address.replace("#", "runs.html#"))
+        await page.shows(
+            "#failed", "Retry all 84", f"OSError: {HOSTILE} 3", "Not grouped above: 20"
+        )
+        await page.shows("#run", "OSError", "in statement", "That led to")
+
+        await page.click(f"#tasks [data-task={name}]")
+        await page.shows("#found", "order-83", "order-64")
+        await page.click("#found [data-page=older]")
+        await page.shows("#found", "order-63", "order-44")
+        await page.photograph("found")
+        for width in (1280, 390):
+            size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+            await page.call("Emulation.setDeviceMetricsOverride", **size)
+            assert [] == await page.evaluate(OFF_THE_SCREEN)
+        await page.photograph("narrow")
+
+        await page.submit("#find input", "boo")
+        await page.shows("#found", "book", "running", "in convert · 3 of 10 · pages")
+        may_end.set()
+        await page.click("#found [data-run=book]")
+        await page.shows("#run", "Send 'title'")
+        await page.click("#run [data-act=send]")
+        await page.call("Input.insertText", text='"Emma"')
+        await page.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r")
+        assert "Emma" == await book.result()
+
+        broken.clear()
+        await page.shows("#said", "has the signal")
+        await page.click("#failed .head [data-act=retry]")
+        await page.click("#sure .go")
+        await page.shows("#said", "84 runs begin again")
+
+
+async def test_no_run_counts_as_running_while_no_worker_lives(tmp_path: Path) -> None:
+    """The runs of a killed worker are still stored as running. `/metrics` shows the row of their task."""
+    url = f"cluster://siblings/d3shop?directory={tmp_path}&data_dir={tmp_path}"
+    worker = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING_WORKER, url)
+    assert 9 == await worker.wait()
+
+    async with AsyncExitStack() as stack:
+        work = VisitedWork(App(url), stack)
+        summary, [task] = await work.read("work", {}), await work.read("tasks", {})
+
+    assert ["No worker is running."] == [one["title"] for one in summary["problems"]]
+    assert (0, 0, 1, 1) == (summary["running"], task["running"], task["waiting"], task["due"])
 
 
 async def test_the_command_serves_the_readings_of_tasks_without_a_cluster(tmp_path: Path) -> None:

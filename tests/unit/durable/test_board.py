@@ -1,225 +1,306 @@
-"""The data of the page on durable work, from records that are written by hand."""
-
-from __future__ import annotations
+"""The data and the buttons of the page on durable work, without the application's code."""
 
 import asyncio
-import threading
-from typing import Any
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from cache.durable import App
-from cache.durable.board import OVERDUE, ROWS_MAX, Board
-from cache.durable.records import (
-    RunParts,
-    RunRecord,
-    RunState,
-    ShardRecords,
-    StepKind,
-    StepRecord,
-    Why,
-)
-from cache.durable.reports import Report
-from cache.durable.values import Failure
-from cache.errors import NoQuorumError
-
-# Any: fields of records, and JSON values, in this whole module.
-
-NOW = 1000.0
+from cache.cluster.monitoring.shared_read import SharedRead
+from cache.durable import App, AppConfig, Tick, Workers, gather, signal, sleep, summaries
+from cache.durable.board import AGE_MAX, Board
+from cache.errors import ConfigError, NoQuorumError
+from tests.unit.durable.worlds import deploy, simulate, wait
 
 
-def stored(run_id: str, *, submitted: float = NOW, **fields: Any) -> RunParts:
-    return RunParts(RunRecord(run_id, "order", 1, 0, None, False, submitted, 0, 0.0, **fields))
+@pytest.fixture
+def app():
+    return App("local://")
 
 
-async def read(name: str, *runs: RunParts) -> Any:
-    async def report() -> Report:
-        return Report([ShardRecords({run.record.id: run for run in runs})], NOW)
-
-    no_runs: Any = None
-    return await Board(report, no_runs, {}).read(name, {"id": "a"})
+async def read(app, name, **query):
+    return await Board(app._session).read(name, query)
 
 
-async def test_errors_that_differ_only_in_details_have_one_cause() -> None:
-    errors = {"a": KeyError("ada"), "b": KeyError("bob"), "c": ValueError("ada")}
-    runs = [
-        stored(n, state=RunState.FAILED, ended=NOW, failure=Failure.of(e))
-        for n, e in errors.items()
-    ]
+def failing(app, errors):
+    """Return a function that fails one run with each of `errors`, until those are cleared."""
 
-    assert [["a", "b"], ["c"]] == [cause["runs"] for cause in await read("failed", *runs)]
+    @app.task(retries=0)
+    async def fetch(number: int) -> None:
+        if errors:
+            raise errors[number]
 
+    async def fail():
+        for number in range(len(errors)):
+            await fetch.options(key=f"f{number}").submit(number)
+        await wait(1)
 
-async def test_only_runs_that_cannot_go_on_need_a_look() -> None:
-    changed = stored("a", state=RunState.CHANGED, difference="step 2 differs")
-
-    rows = await read("waiting", changed, stored("b", why=Why.CODE), stored("c"))
-
-    assert {"changed": "look", "code": "look", "queue": None} == {
-        r["kind"]: r["level"] for r in rows
-    }
-    assert ["step 2 differs"] == [step["why"] for step in (await read("run", changed))["steps"]]
+    return fail
 
 
-@pytest.mark.parametrize("why", Why)
-async def test_the_list_and_the_timeline_give_the_same_reason(why: Why) -> None:
-    run = stored("a", why=why)
-    run.record.due = NOW + 1
+def test_runs_are_found_by_task_id_or_key_in_pages(app):
+    mail = app.task(lambda: None, name="mail", queue="post")
+    other = app.task(lambda: None, name="other")
 
-    (row,), (step,) = await read("waiting", run), (await read("run", run))["steps"]
+    async def found(**query):
+        ids, before = [], ""
+        while before != "None":
+            page = await read(app, "runs", before=before, **query)
+            ids, before = ids + [run["id"] for run in page["runs"]], str(page["next"])
+        return ids
 
-    assert f"Waits {row['waits']}." == step["why"]
+    async def scenario():
+        ids = [(await mail.options(key=f"k{n}").submit()).id for n in range(45)][::-1]
+        late = await other.options(delay="1h").submit()
+        await wait(1)
 
+        assert ids == await found(find="mail") == await found(task="mail", state="done")
+        assert [f"post::k{n}" for n in (44, 43, 42, 41, 40, 4)] == await found(find="k4")
+        assert [late.id] == await found(find=late.id[:-3]) == await found(state="waiting")
+        assert [] == await found(find="nothing")
+        with pytest.raises(ConfigError, match="before"):
+            await read(app, "runs", before="x")
 
-async def test_a_run_that_waits_for_a_selected_worker_says_so() -> None:
-    placed = stored("a", why=Why.WORKER)
-
-    assert ["worker"] == [row["kind"] for row in await read("waiting", placed)]
-    assert "on= selects" in (await read("run", placed))["steps"][0]["why"]
-
-
-async def test_overdue_runs_are_a_problem_only_if_nothing_runs() -> None:
-    late = stored("a", submitted=NOW - OVERDUE - 1)
-
-    assert ["act"] == [problem["level"] for problem in (await read("work", late))["problems"]]
-    assert [] == (await read("work", late, stored("b", state=RunState.RUNNING)))["problems"]
-    assert [] == (await read("work", stored("a")))["problems"]
-
-
-async def test_no_run_counts_as_running_while_no_worker_lives() -> None:
-    """The runs of a killed worker are still stored as running. `/metrics` shows the row of their task."""
-    report = Report([ShardRecords({"a": stored("a", state=RunState.RUNNING)})], NOW)
-    report.is_abandoned = True
-    no_runs: Any = None
-    board = Board(AsyncMock(return_value=report), no_runs, {})
-
-    summary, (task,) = await board.read("work", {}), await board.read("tasks", {})
-
-    assert (0, 0, 1, 1) == (summary["running"], task["running"], task["waiting"], task["due"])
+    simulate(app, scenario)
 
 
-async def test_no_retry_goes_on_after_a_bulk_retry_has_failed() -> None:
-    """`cache dashboard` closes the app as soon as a change returns."""
-    failure, retried = Failure.of(KeyError()), []
-    runs = {n: stored(n, state=RunState.FAILED, ended=NOW, failure=failure) for n in "ab"}
+def test_all_failed_runs_are_counted_and_retried_beyond_those_shown(app, monkeypatch):
+    monkeypatch.setattr(summaries, "FAULTS_AT_ONCE", 20)
+    monkeypatch.setattr(summaries, "FAULTS_MAX", 60)
+    fail = failing(app, errors := [ValueError(f"code {n % 70}") for n in range(84)])
 
-    async def slow_retry() -> bool:
-        retried.append(await asyncio.to_thread(bool, 1))
-        return True
+    async def scenario():
+        await fail()
+        board = Board(app._session)
+        work, causes = await board.read("work", {}), await board.read("failed", {})
+        assert (84, 50) == (work["failed"], len(causes))
+        errors.clear()
 
-    handles = {"a": Mock(retry=AsyncMock(side_effect=NoQuorumError)), "b": Mock(retry=slow_retry)}
-    report = AsyncMock(return_value=Report([ShardRecords(runs)], NOW))
-    board = Board(report, handles.__getitem__, {})
-    (cause,) = await board.read("failed", {})
+        said = await board.change("retry", {"all": True, "until": work["now"]})
 
-    with pytest.raises(NoQuorumError):
-        await board.change("retry", {"causes": [cause["id"]], "until": NOW})
+        assert ("84 runs begin again.", 0) == (said, (await board.read("work", {}))["failed"])
 
-    assert [True] == retried
-
-
-async def test_a_long_timeline_keeps_its_open_step() -> None:
-    run = stored("a", state=RunState.RUNNING)
-    run.steps = {str(n): StepRecord(StepKind.CALL, "step", 0, result=b"") for n in range(1, 61)}
-    run.steps["1"].result = None
-
-    shown = await read("run", run)
-
-    assert (ROWS_MAX, 10) == (len(shown["steps"]), shown["left_out"])
-    assert ("1", "running") == (shown["steps"][0]["place"], shown["steps"][0]["state"])
-    assert await read("run") is None
+    simulate(app, scenario)
 
 
-async def test_runs_are_decoded_and_grouped_beside_the_event_loop(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Both take seconds for many runs, and the loop may be that of a member."""
-    threads = []
+def test_only_equal_errors_share_a_cause_and_its_retry(app):
+    texts = ["HTTP 401"] * 4 + ["HTTP 503", *map(repr, (object(), other := object()))]
+    fail = failing(app, [OSError(text) for text in texts])
 
-    def noted(method: Any) -> Any:
-        def call(*arguments: Any) -> Any:
-            threads.append(threading.current_thread())
-            return method(*arguments)
+    async def scenario():
+        await fail()
+        board = Board(app._session)
+        causes = await board.read("failed", {})
+        assert [(4, "OSError: HTTP 401"), (2, f"OSError: {other}"), (1, "OSError: HTTP 503")] == [
+            (one["count"], one["error"]) for one in causes
+        ]
+        body = {"causes": [causes[0]["id"]], "until": causes[0]["last"]}
+        await wait(1)
+        assert "4 runs begin again." == await board.change("retry", body)
+        await wait(1)
+        assert "0 runs begin again." == await board.change("retry", body)  # They failed later.
+        with pytest.raises(ConfigError, match="`causes` or `all`"):
+            await board.change("retry", {"until": body["until"]})
 
-        return call
-
-    async with App("local://") as app:
-        for name in ("__init__", "runs"):
-            monkeypatch.setattr(Report, name, noted(getattr(Report, name)))
-        await app._board(app.report).read("work", {})
-
-    assert [False, False] == [thread is threading.current_thread() for thread in threads]
-
-
-async def test_a_change_during_a_read_makes_its_pages_stale() -> None:
-    runs: dict[str, RunParts] = {}
-
-    async def report() -> Report:
-        before = Report([ShardRecords(dict(runs))], NOW)
-        runs["a"] = stored("a")
-        with pytest.raises(ValueError, match="run"):
-            await board.change("cancel", {})
-        return before
-
-    no_runs: Any = None
-    board = Board(report, no_runs, {})
-
-    assert await board.read("run", {"id": "a"}) is None
-    assert await board.read("run", {"id": "a"}) is not None
+    simulate(app, scenario)
 
 
-async def test_a_request_after_a_change_does_not_share_an_earlier_read() -> None:
-    runs: dict[str, RunParts] = {}
-    has_begun, may_end = asyncio.Event(), asyncio.Event()
+@pytest.mark.parametrize("is_step", [False, True])
+@pytest.mark.parametrize("wrapping", ["group", "from"])
+def test_the_real_cause_is_shown_with_its_traceback(app, wrapping, is_step):
+    async def connect():
+        raise ConnectionError("the bank is down")
 
-    async def report() -> Report:
-        before = Report([ShardRecords(dict(runs))], NOW)
+    @app.task(retries=0)
+    async def charge() -> None:
+        if wrapping == "group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(connect())
+        try:
+            await connect()
+        except OSError as error:
+            raise RuntimeError("no payment") from error
+
+    @app.task(retries=0)
+    async def order() -> None:
+        await charge()
+
+    async def scenario():
+        await (order if is_step else charge).options(key="a").submit()
+        await wait(1)
+        return await read(app, "failed"), await read(app, "run", id="a")
+
+    [cause], run = simulate(app, scenario)
+
+    assert "ConnectionError: the bank is down" == cause["error"] == run["error"]
+    assert ("charge" if is_step else None) == cause["step"]
+    assert "in connect\n" in run["traceback"]
+
+
+def test_a_cut_message_is_marked(app):
+    fail = failing(app, [ValueError("x" * 1000), ValueError("y" * 5000)])
+
+    async def scenario():
+        await fail()
+        assert ["y…", "x…"] == [one["error"][-2:] for one in await read(app, "failed")]
+        runs = [await read(app, "run", id=key) for key in ("f0", "f1")]
+        assert ["xx", "y…"] == [run["error"][-2:] for run in runs]
+
+    simulate(app, scenario)
+
+
+def test_a_schedule_keeps_the_time_of_a_run_that_was_removed():
+    app, ticks = App("local://", AppConfig(keep_keyed=3600)), []
+
+    @app.cron("@weekly")
+    async def weekly(tick: Tick) -> None:
+        ticks.append(tick.at.timestamp())
+
+    async def scenario():
+        [before] = await read(app, "schedules")
+        await wait(before["next"] - (await read(app, "work"))["now"] + 1)
+        [soon] = await read(app, "schedules")
+        await wait(2 * 86_400)
+        await app.schedules.pause("weekly")
+        [later] = await read(app, "schedules")
+
+        assert (None, ["ok"], []) == (before["last"], soon["ticks"], later["ticks"])
+        assert ticks == [soon["last"]["at"]] == [later["last"]["at"]]
+        assert later["is_paused"]
+
+    simulate(app, scenario)
+
+
+def test_waiting_runs_are_grouped_by_the_reason_that_their_timeline_gives(app, monkeypatch):
+    monkeypatch.setattr("cache.durable.data.overview.SAMPLE", 3)
+    placed = app.task(lambda: None, name="placed", on=Workers(tags=["gpu"]))
+    later = app.task(lambda: None, name="later")
+
+    @app.task
+    async def asks() -> None:
+        await signal("go")
+
+    async def scenario():
+        for _ in range(5):
+            await placed.submit()
+            await later.options(delay="1h").submit()
+        await asks.submit()
+        await wait(1)
+        rows = await read(app, "waiting")
+
+        assert [("worker", 5, None), ("sleep", 3, None), ("signal", 1, "go")] == [
+            (row["kind"], row["count"], row["signal"]) for row in rows
+        ]
+        assert 11 == (await read(app, "work"))["waiting"]
+        assert [0, 0, 5] == [task["due"] for task in await read(app, "tasks")]
+        [step] = (await read(app, "run", id=rows[0]["runs"][0]))["steps"]
+        assert f"Waits {rows[0]['waits']}." == step["why"]
+
+    simulate(app, scenario)
+
+
+def test_only_runs_that_cannot_go_on_need_a_look(app):
+    new, gone = App("local://"), app.task(lambda: None, name="gone")
+
+    @app.task(name="order")
+    async def before() -> None:
+        await sleep(10)
+
+    @new.task(name="order")
+    async def after() -> None:
+        await signal("go")
+
+    async def scenario():
+        await before.options(key="a").submit()
+        await gone.options(delay=10).submit()
+        await wait(1)
+        assert [None, None] == [row["level"] for row in await read(app, "waiting")]
+        await deploy(app, new)
+        await wait(20)
+        rows, run = await read(new, "waiting"), await read(new, "run", id="a")
+        assert [] == (await read(new, "work"))["problems"]
+        await wait(summaries.OVERDUE)
+        [problem] = (await read(new, "work"))["problems"]
+        await new.close()
+
+        assert {("changed", "look", 1), ("code", "look", 1)} == {
+            (row["kind"], row["level"], row["count"]) for row in rows
+        }
+        assert "signal go" in run["steps"][-1]["why"]
+        assert "No worker starts the due runs." == problem["title"]
+
+    simulate(app, scenario)
+
+
+def test_a_long_timeline_keeps_its_open_step(app):
+    @app.task
+    async def step() -> None: ...
+
+    @app.task
+    async def many() -> None:
+        for _ in range(59):
+            await step()
+
+    @app.task
+    async def order() -> None:
+        await gather(signal("go"), many())
+
+    async def scenario():
+        await order.options(key="a").submit()
+        await wait(1)
+        assert await read(app, "run", id="b") is None
+        return await read(app, "run", id="a")
+
+    run = simulate(app, scenario)
+
+    assert (50, 11) == (len(run["steps"]), run["left_out"])
+    assert ("go", "waiting") == (run["steps"][0]["signal"], run["steps"][0]["state"])
+
+
+def test_a_database_that_stalls_once_does_not_freeze_the_page(app, monkeypatch):
+    stalls = [600]
+
+    async def summarize(*arguments):
+        await wait(stalls.pop() if stalls else 0)
+        return await summaries.summarize(*arguments)
+
+    async def scenario():
+        board = Board(app._session)
+        first = await board.read("work", {})
+        await wait(AGE_MAX + 1)
+        assert first["now"] < (await board.read("work", {}))["now"]
+
+    monkeypatch.setattr("cache.durable.board.summarize", summarize)
+    simulate(app, scenario)
+
+
+async def test_a_request_after_a_change_does_not_share_an_earlier_read():
+    data, has_begun, may_end = ["old"], asyncio.Event(), asyncio.Event()
+
+    async def slow():
+        value = data[-1]
         has_begun.set()
         await may_end.wait()
-        return before
+        return value
 
-    no_runs: Any = None
-    board = Board(report, no_runs, {})
-
+    shared = SharedRead(slow, lambda _: 60)
     async with asyncio.TaskGroup() as group:
-        group.create_task(board.read("work", {}))
+        group.create_task(shared.get())
         await has_begun.wait()
-        runs["a"] = stored("a")
-        with pytest.raises(ValueError, match="run"):
-            await board.change("cancel", {})
+        data.append("new")
+        shared.outdate()
         may_end.set()
 
-        assert await board.read("run", {"id": "a"}) is not None
+        assert "new" == await shared.get()
 
 
-async def test_concurrent_requests_share_a_read_that_fails() -> None:
+async def test_concurrent_requests_share_a_read_that_fails():
     """Otherwise each would wait for its own timeout in turn, and the requests of a page would pile up."""
-    report = AsyncMock(side_effect=NoQuorumError("most voters are gone"))
-    no_runs: Any = None
-    board = Board(report, no_runs, {})
+    calls = []
 
-    reads = [board.read(name, {}) for name in ("work", "failed", "tasks")]
-    errors = await asyncio.gather(*reads, return_exceptions=True)
+    async def broken():
+        calls.append(await asyncio.to_thread(int))
+        raise NoQuorumError("most voters are gone")
 
-    assert (1, {NoQuorumError}) == (report.await_count, set(map(type, errors)))
+    shared = SharedRead(broken, lambda _: 60)
+    errors = await asyncio.gather(*(shared.get() for _ in range(3)), return_exceptions=True)
 
-
-async def test_a_store_that_stalls_once_does_not_freeze_the_page(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    now = 0.0
-    monkeypatch.setattr("cache.cluster.monitoring.shared_read._now", lambda: now)
-
-    async def report() -> Report:
-        nonlocal now
-        now = max(now, 600.0)
-        return Report([], now)
-
-    no_runs: Any = None
-    board = Board(report, no_runs, {})
-    await board.read("work", {})
-
-    now += 61.0
-
-    assert now == (await board.read("work", {}))["now"]
+    assert (1, {NoQuorumError}) == (len(calls), set(map(type, errors)))

@@ -91,7 +91,7 @@ class PostgresDatabase(Database):
     async def pulses(self, workers: Collection[str]) -> dict[str, object]:
         """See `Database.pulses`."""
         pulses = await self._watch.pulses(workers)
-        if self._leases is None:
+        if self._leases is None or not self._worker:  # Only a worker has a lease.
             return pulses
         leased = await self._leases.pulses(self._worker)
         # A copy of a database lists the workers of the original, which have leases but never connect to it.

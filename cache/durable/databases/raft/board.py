@@ -22,7 +22,7 @@ class MemberBoard:
     def __init__(self, link: WorkLink, name: str, scope: Scope) -> None:
         self._app, self._scope = App("local://"), scope
         self._app._session.location = OnCluster(link, name)
-        self._board = Board(self._app)
+        self._board = Board(self._app._session)
         self._is_started = False
 
     async def read(self, name: str, query: Mapping[str, Any]) -> Any:
