@@ -1,4 +1,4 @@
-"""The HTTP interface. Any process takes any request, and the library finds the entity's owner."""
+"""The HTTP interface. Any process takes any request, and runs the entity's method itself."""
 
 import inspect
 import os
@@ -31,7 +31,7 @@ class Call:
 
 async def run_workflow(c: Call, steps: int, fail_at: int | None = None) -> str:
     entity_id, exec_id = c.path["id"], c("exec_id")
-    await m.progress[entity_id].break_step(exec_id, fail_at)
+    await m.progress[entity_id].begin(exec_id, fail_at)
     key = f"{quote(entity_id, safe='')}/{exec_id}"  # Either id may contain a slash.
     run = await m.workflow.options(key=key).submit(entity_id, exec_id, steps)
     await run.retry()  # This does nothing unless the run has failed before.
@@ -39,13 +39,22 @@ async def run_workflow(c: Call, steps: int, fail_at: int | None = None) -> str:
 
 
 async def send(c: Call) -> None:
-    c("target_type", Literal["cross"])  # Only these entities have a mailbox.
+    c("target_type", Literal["cross", "CrossEntity"])  # Only these entities have a mailbox.
     # A reference checks its id at once. Inside the task, a bad id would fail the run.
     await c.on(m.mailboxes).send(m.mailboxes[c("target_id")].id, c("message"))
 
 
-async def stored_entities(c: Call) -> dict[str, int]:
-    return (await m.app.report()).entities()
+def shards(c: Call) -> list[dict[str, Any]]:
+    return [{"shard_id": shard, "owner": owner} for shard, owner in enumerate(m.app.owners())]
+
+
+async def stored_entities(c: Call) -> list[dict[str, str]]:
+    """Return the first thousand entities of each class. `list(after=…)` would give the next ones."""
+    return [
+        {"entity_type": kind, "entity_id": entity_id}
+        for kind, entities in m.KINDS.items()
+        for entity_id in await entities.list(1000)
+    ]
 
 
 ROUTES = {
@@ -84,14 +93,14 @@ ROUTES = {
     "POST /workflow/{id}/run-long": lambda c: run_workflow(c, c("steps", int)),
     "GET /workflow/{id}/execution/{exec}": lambda c: c.on(m.progress).execution(c.path["exec"]),
     "GET /workflow/{id}/executions": lambda c: c.on(m.progress).executions(),
-    # A sequence needs no singleton, because an entity already has one owner at a time.
+    # A sequence needs no singleton, because the turns of an entity never overlap.
     "POST /singleton/next-sequence": lambda c: c.on(m.counters, "singleton/sequence").add(1),
     "POST /singleton/reset-sequence": lambda c: c.on(m.counters, "singleton/sequence").reset(),
     "GET /singleton/current-runner": lambda c: m.leadership.current_runner(),
     "GET /singleton/leader-history": lambda c: m.leadership.history(),
     "POST /singleton/clear-history": lambda c: m.leadership.clear_history(),
     "GET /health": lambda c: {"status": "ok"},
-    "GET /debug/shards": lambda c: m.app.owners(),
+    "GET /debug/shards": shards,
     "GET /debug/entities": stored_entities,
 }
 
@@ -117,7 +126,7 @@ def route(line: str, answer: Any) -> web.RouteDef:
 
 
 async def lifespan(server: web.Application):
-    async with m.app:  # From here on, this process owns a share of the entities.
+    async with m.app:  # From here on, this process is a worker, and can call entities.
         yield
 
 

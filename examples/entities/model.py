@@ -8,15 +8,18 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from cache.durable import App, Entity, call_id, sleep, task, token
+from cache.durable import App, AppConfig, Entity, call_id, sleep, task, token
 from cache.errors import CacheError
+
+# A process that hangs keeps its runs and the singleton for this long; the default is 5 minutes.
+config = AppConfig(session_ttl=10)
 
 # Only these lines know where the state is stored.
 if postgres := os.environ.get("POSTGRES_URL"):
     etcd = os.environ.get("ETCD_ENDPOINTS", "").replace("http://", "")
-    app = App(postgres, name="entities", keeper=f"etcd://{etcd}" if etcd else None)
+    app = App(postgres, config, name="entities", keeper=f"etcd://{etcd}" if etcd else None)
 else:
-    app = App(os.environ.get("CLUSTER_URL", "cluster://siblings/entities"))
+    app = App(os.environ.get("CLUSTER_URL", "cluster://siblings/entities"), config)
 
 
 # 1. Attributes are the state, and each id has its own copy. A call of a method is one *turn*.
@@ -65,7 +68,7 @@ class Audited:
         return self.entries
 
     def _audit(self, action: str, **more: str) -> None:
-        entry = {"id": len(self.entries) + 1, "action": action, "timestamp": datetime.now(UTC)}
+        entry = {"id": str(len(self.entries) + 1), "action": action, "timestamp": datetime.now(UTC)}
         self.entries.append(entry | more)
 
 
@@ -192,16 +195,17 @@ class Progress(Entity):
     by_id: dict[str, Execution] = {}  # The annotation lets the state hold a dataclass.
     broken: dict[str, int | None] = {}
 
-    async def break_step(self, exec_id: str, number: int | None) -> None:
-        self.broken[exec_id] = number
+    async def begin(self, exec_id: str, broken_step: int | None) -> None:
+        self.by_id.setdefault(exec_id, Execution(exec_id))  # It can be read even if step 1 fails.
+        self.broken[exec_id] = broken_step
 
     async def complete_step(self, exec_id: str, number: int) -> None:
         if number == self.broken.get(exec_id):
             raise RuntimeError(f"step{number} is broken")
-        self.by_id.setdefault(exec_id, Execution(exec_id)).steps_completed.append(f"step{number}")
+        self.by_id[exec_id].steps_completed.append(f"step{number}")
 
     async def finish(self, exec_id: str, result: str) -> str:
-        self.by_id.setdefault(exec_id, Execution(exec_id)).result = result
+        self.by_id[exec_id].result = result
         return result
 
     async def execution(self, exec_id: str) -> Execution | None:
@@ -264,4 +268,16 @@ timers = app.entity(Timers)
 mailboxes = app.entity(Mailbox)
 activities = app.entity(Activities)
 progress = app.entity(Progress)
-leadership = app.entity(Leadership)["cluster"]
+leaderships = app.entity(Leadership)
+leadership = leaderships["cluster"]
+
+KINDS = {
+    "Counter": counters,
+    "KeyValue": stores,
+    "Document": documents,
+    "Timers": timers,
+    "Mailbox": mailboxes,
+    "Activities": activities,
+    "Progress": progress,
+    "Leadership": leaderships,
+}

@@ -95,7 +95,7 @@ class Site:
         return True
 
     async def _agree(self) -> bool:
-        first, *others = [await self.get("/debug/shards", via=number) for number in ALL]
+        first, *others = [column(await self.get("/debug/shards", via=n), "owner") for n in ALL]
         return [first, first] == others and None not in first and len(set(first)) == 3
 
     def kill(self, *numbers: int) -> None:
@@ -221,18 +221,17 @@ async def test_concurrent_increments_through_all_processes_count_once_each(site:
     assert 100 == await site.get("/counter/crowd")
 
 
-async def test_every_process_reaches_the_entities_of_every_owner(site: Site) -> None:
+async def test_every_process_reaches_every_entity(site: Site) -> None:
     names = [f"spread{number}" for number in range(60)]
 
     for via in ALL:
         calls = [site.post(f"/counter/{name}/increment", 1, via=via) for name in names]
         assert [via + 1] * len(names) == await asyncio.gather(*calls)
 
-    shards = await site.get("/debug/entities")
-    owners = await site.until(
-        "/debug/shards", lambda now: len({now[shards[f"Counter/{n}"]] for n in names} - {None}) == 3
-    )
-    assert (256, {"status": "ok"}) == (len(owners), await site.get("/health"))
+    stored = column(await site.get("/debug/entities"), "entity_type", "entity_id")
+    assert {("Counter", name) for name in names} <= set(stored)
+    assert list(range(256)) == column(await site.get("/debug/shards"), "shard_id")
+    assert {"status": "ok"} == await site.get("/health")
 
 
 @pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
@@ -259,7 +258,7 @@ async def test_both_traits_change_together_or_not_at_all(site: Site) -> None:
 
     assert (409, {"error": "the version is 2, not 1"}) == stale
     assert ("two", 2) == (await site.get("/trait/a"), await site.get("/trait/a/version"))
-    assert [(1, "update", "anonymous", "one"), (2, "update", "ada", "two")] == column(
+    assert [("1", "update", "anonymous", "one"), ("2", "update", "ada", "two")] == column(
         await site.get("/trait/a/audit-log"), "id", "action", "actor", "details"
     )
 
@@ -291,7 +290,7 @@ async def test_a_cancelled_timer_does_not_fire_when_it_is_due(site: Site) -> Non
 
 
 async def test_entities_send_messages_and_call_each_other_back(site: Site) -> None:
-    message = {"target_type": "cross", "target_id": "b", "message": "hello"}
+    message = {"target_type": "CrossEntity", "target_id": "b", "message": "hello"}
     assert None is await site.post("/cross/a/send", message)
     assert 400 == (await site.ask("POST", "/cross/a/send", message | {"target_type": "no"}))[0]
     assert None is await site.post("/cross/b/receive", {"from": "c", "message": "hi"})
@@ -320,7 +319,7 @@ async def test_each_execution_has_its_own_activities(site: Site) -> None:
     results = [await site.post("/activity/a/run", {"exec_id": name}) for name in "xxy"]
 
     assert [[f"{action}:done" for action in actions]] * 3 == results
-    assert list(enumerate(actions * 2, 1)) == column(
+    assert list(zip("123456", actions * 2, strict=True)) == column(
         await site.get("/activity/a/log"), "id", "action"
     )
 
@@ -350,6 +349,14 @@ async def test_a_failed_workflow_continues_without_repeating_a_step(site: Site) 
 
     assert STEPS == (await site.get("/workflow/b/execution/x"))["steps_completed"]
     assert [] != calls == site.service_calls("b/x/1")
+
+
+async def test_an_execution_that_failed_at_its_first_step_can_be_read(site: Site) -> None:
+    body = {"exec_id": "x", "fail_at": 1}
+    assert 500 == (await site.ask("POST", "/workflow/f/run-failing", body))[0]
+
+    execution = {"id": "x", "steps_completed": [], "result": None}
+    assert execution == await site.get("/workflow/f/execution/x")
 
 
 async def test_state_and_timers_survive_a_kill_of_all_processes(site: Site) -> None:
