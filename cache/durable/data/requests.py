@@ -202,11 +202,12 @@ def add_receipt(tables: Tables, receipt: str, digest: str, value: bytes, keep: f
     """Store the result of a call for `keep` seconds, in place of up to two that have expired."""
     if keep:
         tables.write("DELETE FROM jobs_receipts WHERE id = ?", (receipt,))
-        tables.write(
-            "DELETE FROM jobs_receipts WHERE id IN"
-            " (SELECT id FROM jobs_receipts WHERE expires <= ? ORDER BY expires LIMIT 2)",
-            (tables.now,),
-        )
+        for _ in range(2):  # For `IN`, a planner may choose a join that reads all receipts.
+            tables.write(
+                "DELETE FROM jobs_receipts WHERE id ="
+                " (SELECT id FROM jobs_receipts WHERE expires <= ? ORDER BY expires LIMIT 1)",
+                (tables.now,),
+            )
         tables.write(
             "INSERT INTO jobs_receipts VALUES (?, ?, ?, ?)",
             (receipt, digest, tables.now + keep, value),
