@@ -69,7 +69,7 @@ class TaskOptions(TypedDict, total=False):
     concurrency: int | None
     """Number of runs of the queue that execute at once. Without `queue`, the task gets one of its own."""
     rate: str | None
-    """Starts of its attempts in all workers together, such as "10/s" or "500/hour". They are evenly spaced."""
+    """Starts of its attempts in all workers together, evenly spaced: "10/s", or "500/hour"."""
     priority: int
     """From -100 to 100; 0 by default. Of the runs that wait for the same slot, a higher one starts first."""
     on: Workers
@@ -127,7 +127,7 @@ class App:
         self._worker: Worker | None = None
         self._is_open = False
         self._inherited: object = None
-        """The client and the worker of the process that forked this one. Their finalizers must not run here."""
+        """The client and the worker of the parent process. Their finalizers must not run here."""
         self._start_thread: StartThread = start_thread
         self._wait_for = wait_for
         """Blocks a thread until the app's loop has run its call. `WorkSimulator` replaces these two."""

@@ -90,7 +90,7 @@ class AppConfig:
     """Size of the database in a Raft group above which new work is rejected."""
 
     history_bytes_max: int = 1024 * MIB
-    """Size of the finished runs above which the oldest go early. Failed ones stay, and keys stay for a day."""
+    """Size of the finished runs above which the oldest go early. Failed ones stay, and keys for a day."""
 
     keep_finished: float = 7 * DAY
     """Time for which a finished run without a key is remembered."""

@@ -22,8 +22,10 @@ def mismatches(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
         if own and origin and own != origin:
             yield (
                 "name_clash",
-                f"the task {task} is {own}.{task} here, but {origin}.{task} in another process, and either"
-                " may get the other's runs; give them different name=, or the same if the function has moved",
+                (
+                    f"the task {task} is {own}.{task} here, but {origin}.{task} in another process, and either"
+                    " may get the other's runs; give them different name=, or the same if the function has moved"
+                ),
             )
     orphans = {
         (lane.task, lane.version)
@@ -34,13 +36,17 @@ def mismatches(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
     for task, version in sorted(orphans):
         yield (
             "unknown_task",
-            f"runs of {task} (version {version}) wait, but no worker declares it; import it, give a renamed"
-            f" task name={task!r}, or cancel them",
+            (
+                f"runs of {task} (version {version}) wait, but no worker declares it; import it, give a renamed"
+                f" task name={task!r}, or cancel them"
+            ),
         )
     for kind in names.kinds:
         if kind not in catalog.entities:
             yield (
                 "unknown_entity",
-                f"entities of {kind} are stored, but this code does not declare it; if the class was"
-                f" renamed, write app.entity(…, name={kind!r})",
+                (
+                    f"entities of {kind} are stored, but this code does not declare it; if the class was"
+                    f" renamed, write app.entity(…, name={kind!r})"
+                ),
             )

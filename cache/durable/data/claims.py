@@ -204,7 +204,7 @@ class Choice:
         return True
 
     def _take_rate(self, task: str, count: int, period: float) -> bool:
-        """Space the starts evenly, so that no period has more than `count` (the generic cell rate algorithm)."""
+        """Space the starts so that no period has more than `count` (the generic cell rate algorithm)."""
         if task not in self._rates:
             found = self._tables.read("SELECT due FROM jobs_rates WHERE task = ?", (task,))
             self._rates[task] = found[0][0] if found else 0.0

@@ -13,7 +13,7 @@ REMOVALS_MAX: Final = 500
 """Runs that one transaction removes, which keeps it short."""
 
 LEAST: Final = {Kept.FINISHED: 90.0, Kept.KEYED: 86_400.0}
-"""Seconds for which a run stays even above the size, because a submit may be repeated. Failed ones all stay."""
+"""Seconds for which a run stays even above the size, because its submit may be repeated."""
 
 
 class Sweep(Operation[float], frozen=True):

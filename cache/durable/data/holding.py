@@ -169,7 +169,7 @@ def _forgive(run: Row) -> None:
 
 
 class Await(Stepping[None], frozen=True):
-    """Have the endings of other runs sent as mail, by name. A `Submit` makes a run that ends with its step."""
+    """Have the endings of runs sent as mail, by name. A `Submit` makes a run that ends with its step."""
 
     targets: dict[str, Submit | str]
 

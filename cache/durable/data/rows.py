@@ -78,7 +78,7 @@ class Kept(IntEnum):
 
 
 class Lane(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that decides which worker may take a run. A worker passes a lane in one step, however long it is."""
+    """All that decides which worker may take a run. Passing a lane of any length is one step."""
 
     task: str
     version: int = 1

@@ -96,4 +96,4 @@ CREATE TABLE jobs_rates (task TEXT NOT NULL PRIMARY KEY, due DOUBLE PRECISION NO
 CREATE TABLE jobs_workers (
     name TEXT NOT NULL PRIMARY KEY, digest TEXT NOT NULL, offer BLOB NOT NULL
 );
-"""  # noqa: S608  # No user's text is in it.
+"""  # No user's text is in it.

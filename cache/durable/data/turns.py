@@ -34,7 +34,7 @@ class Repeated(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class BeginTurn(Operation[Granted | Repeated | None], frozen=True):
-    """Take the lock of an entity, or else a place in its line. A process requests each lock once at a time."""
+    """Take the lock of an entity, or else a place in its line. A process makes one request at a time."""
 
     wakes: ClassVar[bool] = False
     writes: ClassVar[bool] = False

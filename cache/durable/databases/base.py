@@ -61,7 +61,7 @@ class Database:
         )
 
     async def listen(self, on_change: Callable[[], None]) -> None:
-        """Call `on_change` on this loop soon after a batch of any process that `wakes` has changed a row, until `close`.
+        """Call `on_change` on this loop soon after any process has changed a row in a batch that `wakes`.
 
         It is also called after changes may have been missed. Several changes may share a call.
         """

@@ -72,7 +72,7 @@ class Evicted:
 
 
 Outcome = bytes | Failure | Changed | Restarted | Evicted | None
-"""The end of an execution. Bytes are its result. None means that it was cancelled, or that its run is lost."""
+"""The end of an execution. Bytes are its result. None means that it was cancelled, or lost its run."""
 
 
 @dataclass(eq=False, slots=True)

@@ -33,7 +33,7 @@ from cache.logs import GuardedLogger
 logger = GuardedLogger(__name__)
 
 PARKED_MAX: Final = 1000
-"""Waiting runs that stay in a worker's memory. Beyond it, the one that has waited longest is replayed later."""
+"""Waiting runs that stay in a worker's memory. Beyond it, the oldest leaves, and is replayed later."""
 
 NOTE_INTERVAL: Final = 0.25
 """Seconds between two writes of a run's progress."""

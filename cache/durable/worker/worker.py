@@ -92,8 +92,9 @@ class Worker:
         if tasks := runner.tasks | self._singletons.tasks:
             _, left = await asyncio.wait(tasks, timeout=config.cleanup_timeout)
             for name in sorted({tasks[task] for task in left}):
-                text = "durable.task_abandoned task=%s: it runs on after its cancellation; let CancelledError pass"
-                logger.error(text, name)
+                logger.error(
+                    "durable.task_abandoned task=%s: it has swallowed its cancellation", name
+                )
         if self._has_joined.is_set():
             with suppress(CacheError):
                 await _within(config.operation_timeout, lambda: client.insist(Remove(client.name)))

@@ -91,7 +91,7 @@ class HostDatabase(Database):
                 self._apply_here, self._long, operations, timeout, pool="reports"
             )
         pauses = self._pauses(timeout)
-        while (done := self._attempt(self._own, operations)) is None:
+        while (done := self._attempt(self._own, operations)) is None:  # noqa: ASYNC110  # SQLite has no event.
             await asyncio.sleep(next(pauses))
         outcomes, has_changed = done
         if has_changed and self._needs_disk(self._own, operations):
