@@ -10,14 +10,18 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar
 
 from cache.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
 from cache.durable.app import App
+from cache.durable.commits import Deferred, after_commits, open_transactions
 from cache.durable.config import Duration, seconds
+from cache.durable.data.requests import Submit
 from cache.durable.databases.memory import InMemory
 from cache.durable.ending import close_at_sigterm, is_child, is_pool_child
 from cache.durable.errors import UsageError
-from cache.durable.frames import CURRENT, Stepless
+from cache.durable.frames import CURRENT, Turn
 from cache.durable.runs import Run
+from cache.durable.session import Session
 from cache.durable.statuses import RunStatus
 from cache.durable.tasks import BaseTask
+from cache.durable.worker.branch import Branch
 from cache.errors import ClosedError, WrongLoopError
 from cache.forks import watch
 from cache.threads import late_lock
@@ -126,27 +130,42 @@ class SyncApp:
         return self.app._wait_for(submit(loop, lambda: function(*args, **kwargs)))
 
     def submit(self, task: BaseTask[P, R], /, *args: P.args, **kwargs: P.kwargs) -> SyncRun[R]:
-        """Record a call of a task, see `Task.submit`."""
+        """Record a call of a task, see `Task.submit`.
+
+        Inside Django's `atomic`, it checks the arguments and returns. The run is stored when all open
+        transactions of this thread have committed, unless the task has `options(on_commit=False)`.
+        """
         if not hasattr(task, "submit"):
             raise UsageError(
                 "submit takes a function that is declared with @app.task; for a method of an entity,"
                 " write jobs.call(entities[id].method, …)"
             )
-        check_may_wait(self._loop())
-        client, frame = self.app._session.client, CURRENT.get()
-        is_plain = frame is None or isinstance(frame, Stepless)
-        if not (is_plain and client is not None and task._session is self.app._session):
+        check_may_wait(loop := self._loop())
+        client = task._session.client
+        if isinstance(CURRENT.get(), (Branch, Turn)) or client is None or client.loop is not loop:
             return SyncRun(self.call(_submit, task, args, kwargs), self.call)
         submit = task._prepare(client, args, kwargs)
         if task._connection is not None:
             client.database.submit_through_blocking(task._connection, submit)
-        elif not client.call_blocking(submit):
-            self.call(client.call, submit)
+        elif task._on_commit and (transactions := open_transactions()):
+            deferred = Deferred(submit.id, lambda: self._store(task._session, submit), self.call)
+            after_commits(transactions, deferred.commit)
+            return SyncRun(task._handle(submit.id), deferred.call)
+        else:
+            self._store(task._session, submit)
         return SyncRun(task._handle(submit.id), self.call)
+
+    def _store(self, session: Session, submit: Submit) -> None:
+        if (client := session.client) is None or not client.call_blocking(submit):
+            self.call(_apply, session, submit)
 
     def run(self, run_id: str) -> SyncRun[Any]:
         """Return the handle of a run, see `App.run`."""
         return SyncRun(self.app.run(run_id), self.call)
+
+
+async def _apply(session: Session, submit: Submit) -> None:
+    await session.running().call(submit)
 
 
 async def _submit(task: BaseTask[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Run[R]:

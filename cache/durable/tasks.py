@@ -52,6 +52,7 @@ class BaseTask(Generic[P, R]):
         self._on: Workers | None = None
         self._priority: int | None = None
         self._connection: object = None
+        self._on_commit = True
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
@@ -90,6 +91,7 @@ class BaseTask(Generic[P, R]):
         priority: int | None = None,
         on: Workers | None = None,
         connection: object = None,
+        on_commit: bool | None = None,
     ) -> Self:
         """Return a copy of this task with options for `submit`. It keeps the options that are not given.
 
@@ -101,8 +103,12 @@ class BaseTask(Generic[P, R]):
             on: replaces the task's own `on=`, which it must have. It also applies to a call inside a run.
             connection: a psycopg connection to the app's PostgreSQL database. The run commits or rolls back
                 with its transaction. Such a submit is never a step.
+            on_commit: False lets `SyncApp.submit` store the run at once inside Django's `atomic`.
         """
         other = copy.copy(self)
+        if on_commit is not None:
+            require(isinstance(on_commit, bool), "on_commit", on_commit, "must be True or False")
+            other._on_commit = on_commit
         if connection is not None:
             other._connection = connection
         if key is not None:
