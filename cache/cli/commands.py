@@ -20,6 +20,7 @@ from cache.cli.raft import raft
 from cache.cli.runs import check, runs
 from cache.cli.schedules import schedules
 from cache.cli.serving import node
+from cache.cli.working import worker
 
 
 @click.group(
@@ -35,7 +36,7 @@ def cli(context: click.Context, /, app: str | None, directory: str | None) -> No
     command = context.invoked_subcommand
     if directory and not app:
         raise click.UsageError("--directory needs --app, the name of the application")
-    if (app or directory) and command in ("node", "demo", "check"):
+    if (app or directory) and command in ("node", "demo", "check", "worker"):
         raise click.UsageError(f"{command} has its own options; see `cache {command} --help`")
 
 
@@ -65,3 +66,4 @@ for command in (node, members, stats, raft, ready, drain, get, set_, delete, inc
     cli.add_command(command)
 for command in (pending, approve, reject, dashboard, print_token, maps, keys, top, events, explain):
     cli.add_command(command)
+cli.add_command(worker)

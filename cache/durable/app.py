@@ -35,6 +35,7 @@ from cache.durable.runs import Run, Runs
 from cache.durable.schedules import Schedules
 from cache.durable.session import Session
 from cache.durable.statuses import StepStatus, timeline_of
+from cache.durable.supervisor.monitor import Monitor
 from cache.durable.tasks import BlockingTask, Task
 from cache.durable.worker.threads import StartThread, start_thread
 from cache.durable.worker.worker import Worker
@@ -128,6 +129,7 @@ class App:
         self._is_open = False
         self._inherited: object = None
         """The client and the worker of the parent process. Their finalizers must not run here."""
+        self._monitor: Monitor | None = None
         self._start_thread: StartThread = start_thread
         self._wait_for = wait_for
         """Blocks a thread until the app's loop has run its call. `WorkSimulator` replaces these two."""
@@ -356,7 +358,7 @@ class App:
         self._is_open = True
         try:
             database = await session.location.open(self.config, is_worker=worker, may_create=create)
-            session.client = Client(database, self.config)
+            session.client = Client(database, self.config, self._monitor)
             if worker:
                 self._worker = Worker(session.client, self._catalog, self._start_thread)
                 await self._worker.start()
@@ -390,6 +392,7 @@ class App:
     def _forked(self) -> None:
         if self._session.client is not None:
             self._inherited = self._inherited, self._session.client, self._worker
+        self._monitor, self._start_thread = None, start_thread
         CURRENT.set(None)  # A process pool serves other runs than the one that forked it.
         self._discard()
 

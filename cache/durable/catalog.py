@@ -102,6 +102,10 @@ class TaskSpec:
         """Whether the function runs on the event loop. Otherwise it runs in a thread."""
         return any(map(inspect.iscoroutinefunction, (self.function, type(self.function).__call__)))
 
+    def pause_after(self, failures: int, rng: Random) -> float | None:
+        """Return the seconds before the attempt that follows so many failed ones, if there is one."""
+        return backoff(self.backoff, failures, rng) if failures <= self.retries else None
+
     def timeout_error(self) -> TimeoutError:
         """Return the error of an attempt that took too long."""
         return TimeoutError(f"{self.name} took over timeout={self.timeout:g} s")

@@ -21,6 +21,7 @@ from cache.durable.data.queries import ReadEndings
 from cache.durable.data.rows import Ending
 from cache.durable.data.tables import unknown_run
 from cache.durable.databases.base import Database
+from cache.durable.supervisor.monitor import Monitor
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -91,7 +92,11 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 class Client:
     """Applies operations in the order of their calls, and repeats them after an outage."""
 
-    def __init__(self, database: Database, config: AppConfig) -> None:
+    def __init__(
+        self, database: Database, config: AppConfig, monitor: Monitor | None = None
+    ) -> None:
+        self.monitor = monitor
+        """The link to this process's supervisor, under `cache worker`."""
         self.database, self.config, self.clock = database, config, database.clock
         self.loop, self.rng = asyncio.get_running_loop(), Random(database.seed)
         self.name = self.new_name()

@@ -155,7 +155,8 @@ class Perform(Stepping[StepRecord], frozen=True):
 
 def _record(tables: Tables, run: Row, place: str, record: StepRecord) -> None:
     tables.put_step(run.seq, place, record)
-    if not run.details.has_steps or (run.details.crashes and record.has_ended):
+    is_doubted = run.details.crashes or lane_of(run.lane).is_suspect
+    if not run.details.has_steps or (is_doubted and record.has_ended):
         run.details.has_steps = True
         if record.has_ended:
             _forgive(run)
@@ -163,9 +164,8 @@ def _record(tables: Tables, run: Row, place: str, record: StepRecord) -> None:
 
 
 def _forgive(run: Row) -> None:
-    if run.details.crashes:
-        run.details.crashes = 0
-        transitions.change_lane(run, is_suspect=False)
+    run.details.crashes = 0
+    transitions.change_lane(run, is_suspect=False)
 
 
 class Await(Stepping[None], frozen=True):

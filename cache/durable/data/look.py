@@ -9,7 +9,16 @@ import msgspec
 
 from cache.durable.data.claims import Choice, Room
 from cache.durable.data.operation import Operation
-from cache.durable.data.rows import Activity, Mail, Offer, Row, RunState, ScheduleRecord, Why
+from cache.durable.data.rows import (
+    ATTEMPTS_KEPT,
+    Activity,
+    Mail,
+    Offer,
+    Row,
+    RunState,
+    ScheduleRecord,
+    Why,
+)
 from cache.durable.data.tables import COLUMNS, Tables, row_of
 from cache.durable.errors import FencedError
 
@@ -104,6 +113,8 @@ class Look(Operation[Found], frozen=True):
                 (),
             )
             details.difference = ""
+            kept = (*details.starts[:1], *details.starts[1:][2 - ATTEMPTS_KEPT :])
+            details.starts = (*kept, (tables.now, self.worker))
             if not details.is_cancelled:
                 run.state = RunState.RUNNING
             tables.put(run)

@@ -8,7 +8,7 @@ import msgspec
 
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import Ending, Offer, Row, RunState, ScheduleRecord, StepRecord
-from cache.durable.data.tables import LAST, Tables
+from cache.durable.data.tables import COLUMNS, LAST, Tables, row_of
 from cache.durable.data.transitions import ending_of
 
 R = TypeVar("R")
@@ -44,6 +44,17 @@ class ReadRuns(Query[Page], frozen=True):
         marks = ", ".join("?" * len(self.ids))
         runs = tables.runs(f"id IN ({marks})", self.ids) if self.ids else []
         return Page(runs, tables.workers(), tables.now)
+
+
+class ReadCall(Query[tuple[Row, bytes] | None], frozen=True):
+    """Read a run with its payload, if it exists."""
+
+    id: str
+
+    def apply(self, tables: Tables) -> tuple[Row, bytes] | None:
+        """See `Operation.apply`."""
+        found = tables.read(f"SELECT {COLUMNS}, payload FROM jobs_runs WHERE id = ?", (self.id,))
+        return (row_of(found[0]), found[0][-1]) if found else None
 
 
 class ReadEndings(Query[dict[str, Ending | None]], frozen=True):

@@ -20,6 +20,9 @@ CLEANUP_OFFSET: Final = 1_000_000
 the cancellation, because a replay is cancelled only when it reaches a step without an outcome.
 """
 
+ATTEMPTS_KEPT: Final = 10
+"""Number of attempts that the record of a step or a run shows."""
+
 ENDING: Final = "\n"
 """Begins the name of mail that has an `Ending`. The name of a signal is printable."""
 
@@ -148,6 +151,8 @@ class Details(msgspec.Struct, omit_defaults=True):
     """Number of times that it has called `restart`."""
     member: str = ""
     """The worker that executed it last."""
+    starts: tuple[tuple[float, str], ...] = ()
+    """The instant and the worker of its first claim, and of the latest ones."""
     is_cancelled: bool = False
     has_steps: bool = False
     """Whether it has rows in `steps` or `awaits`."""
@@ -352,6 +357,7 @@ class Offer(msgspec.Struct, frozen=True):
     """The limits of queues."""
     singletons: tuple[str, ...]
     is_leaving: bool = False
+    is_supervised: bool = False
 
     def terms(self, lane: Lane) -> Terms | None:
         """Return this worker's declaration of a lane's task, unless it lacks that version."""

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from xxhash import xxh3_128_hexdigest
 
 from cache.durable.catalog import TaskSpec, backoff
+from cache.durable.data.kills import Culprit
 from cache.durable.data.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
 from cache.durable.data.transitions import reopened, steps_to_repeat
 from cache.durable.errors import TooLargeError, UsageError
@@ -183,20 +184,32 @@ class Branch(Frame):
         if execution.mode is Mode.REPLAY and not spec.is_async:
             await self._hold()  # This function would do its whole work.
         codec = spec.signature.result  # It may raise, which must come before the body's effects.
-        result = await attempt_task(spec, args, kwargs, frame, execution.host.threads, self._track)
+        track = partial(self._track, spec)
+        result = await attempt_task(spec, args, kwargs, frame, execution.host.threads, track)
         return codec.encode(
             result, f"the result of {spec.name}", execution.config.payload_bytes_max
         )
 
     @contextmanager
-    def _track(self, limit: asyncio.Timeout) -> Iterator[None]:
+    def _track(self, spec: TaskSpec, limit: asyncio.Timeout) -> Iterator[None]:
         """Let the steps know the timeout of this branch's body."""
         self._limits += ((limit, self.execution.mode),)
         self.execution.limits[limit] = None
+        monitor = self.execution.client.monitor
         try:
-            yield
+            with monitor.watch(spec, limit, self._culprit(spec)) if monitor else nullcontext():
+                yield
         finally:
             del self.execution.limits[limit]
+
+    def _culprit(self, spec: TaskSpec) -> Culprit:
+        """Describe the attempt that this branch is the body of, for a supervisor that has to end it."""
+        execution, step = self.execution, self._enclosing
+        run, failures = execution.run, (step.record if step else execution.run.details).failures
+        is_last = step is None and execution.is_cancelled
+        pause = None if is_last else spec.pause_after(failures + 1, execution.client.rng)
+        own = (step.place, step.record, step.started) if step else ("", None, 0.0)
+        return Culprit(run.seq, run.token, execution.is_cancelled, pause, spec.code, *own)
 
     async def step(
         self, kind: StepKind, name: str, digest: int, work: Work, decode: Decode = bytes

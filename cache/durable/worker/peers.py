@@ -8,6 +8,9 @@ from typing import Final
 QUIET: Final = 3.0
 """Seconds of silence after which the other workers no longer leave runs to a worker."""
 
+SUPERVISOR_WAIT: Final = 2.0
+"""Seconds for which a dead worker is left to its supervisor, which knows whether it was a crash."""
+
 GAP_MAX: Final = 1.0
 """The most that one observation adds to a silence. This worker may have been the one that paused."""
 
@@ -21,16 +24,25 @@ class Peers:
         self._observed_at = 0.0
 
     def observe(
-        self, workers: Collection[str], pulses: Mapping[str, object], now: float
+        self,
+        workers: Collection[str],
+        pulses: Mapping[str, object],
+        now: float,
+        supervised: Collection[str] = (),
     ) -> list[str]:
         """Take the pulses of `workers`; return those that are known to be dead."""
         gap, self._observed_at = min(now - self._observed_at, GAP_MAX), now
         before, self._seen = self._seen, {}
         for name in workers:
-            if name in pulses:
-                is_same = name in before and before[name][0] == pulses[name]
-                self._seen[name] = pulses[name], before[name][1] + gap if is_same else 0.0
-        return [name for name in workers if name not in pulses]
+            if name in pulses or name in supervised:
+                is_same = name in before and before[name][0] == pulses.get(name)
+                self._seen[name] = pulses.get(name), before[name][1] + gap if is_same else 0.0
+        overdue = self.silent(SUPERVISOR_WAIT)
+        return [
+            name
+            for name in workers
+            if name not in pulses and (name not in supervised or name in overdue)
+        ]
 
     def silent(self, seconds: float = QUIET) -> frozenset[str]:
         """Return the workers whose pulse has stayed the same for longer than this."""

@@ -71,7 +71,12 @@ class Runner:
         """Return the runs that could start now."""
         room = self._room
         threads = min(room.threads, self.threads.free_count)
-        return Room(room.bodies, room.children, room.suspects, threads, dict(room.resources))
+        room = Room(room.bodies, room.children, room.suspects, threads, dict(room.resources))
+        if (monitor := self.client.monitor) is None:
+            return room
+        return monitor.narrow(
+            room, [one.lane for one in self.active], has_worked=self.ended_count > 0
+        )
 
     def start(self, run: Row, arguments: bytes) -> None:
         """Execute a run that was claimed."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cache.durable.data.holding import Perform, Record
 from cache.durable.data.requests import Once, Submit
-from cache.durable.data.rows import Attempt, StepRecord, Why
+from cache.durable.data.rows import ATTEMPTS_KEPT, Attempt, StepRecord, Why
 from cache.durable.data.turns import EndTurn
 from cache.durable.errors import TooLargeError
 from cache.durable.values import Failure
@@ -18,9 +18,6 @@ from cache.durable.worker.execution import Execution
 from cache.errors import OverloadedError
 
 OVERLOAD_PAUSE: Final = 1.0
-
-ATTEMPTS_KEPT: Final = 10
-"""Number of a step's latest attempts that its record shows."""
 
 
 class Step:

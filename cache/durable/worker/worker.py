@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.asyncio_cleanup import time_limit
 from cache.durable.catalog import Catalog
 from cache.durable.client import Client
@@ -46,7 +48,9 @@ class Worker:
 
     def __init__(self, client: Client, catalog: Catalog, start: StartThread) -> None:
         self._client, self._catalog, self._config = client, catalog, client.config
-        self._offer = catalog.offer(client.config)
+        self._offer = replace(
+            catalog.offer(client.config), is_supervised=client.monitor is not None
+        )
         self.runner = Runner(client, catalog, self._offer, start)
         self._singletons = Singletons(client, catalog, self.runner.threads)
         self._peers = Peers()
@@ -131,6 +135,8 @@ class Worker:
         client = self._client
         if self._has_joined.is_set():
             return await self._reconcile()
+        if client.monitor is not None:
+            client.monitor.announce(client.name)
         await client.database.enter(client.name)
         await client.insist(Join(client.name, self._offer, self._catalog.schedule_records()))
         self.workers = (await client.insist(ReadRuns([]))).workers
@@ -213,8 +219,9 @@ class Worker:
 
     async def _check_others(self) -> None:
         client, others = self._client, self._others
+        supervised = {name for name, offer in self.workers.items() if offer.is_supervised}
         dead = self._peers.observe(
-            others, await client.database.pulses(others), client.clock.monotonic()
+            others, await client.database.pulses(others), client.clock.monotonic(), supervised
         )
         hung = sorted(self._peers.silent(self._config.session_ttl))
         for name in (*dead, *hung):

@@ -1,0 +1,72 @@
+"""`cache worker`: executes the durable work of an application in processes of its own."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+
+from cache.cli.outcome import exit_code, fail
+from cache.errors import CacheError
+
+
+def _memory(_: object, __: object, text: str | None) -> int | None:
+    from cache.durable.supervisor.messages import memory_size
+
+    try:
+        return None if text is None else memory_size(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+@click.command()
+@click.argument("target", metavar="MODULE:NAME")
+@click.option(
+    "--processes",
+    type=click.IntRange(min=1),
+    help="Worker processes.  [default: one for each processor]",
+)
+@click.option(
+    "--threads",
+    type=click.IntRange(min=1),
+    default=1,
+    show_default=True,
+    help="Blocking tasks that each process executes at once.",
+)
+@click.option(
+    "--memory-max",
+    metavar="SIZE",
+    callback=_memory,
+    help="Resident memory above which a process is replaced, such as 512MiB.  [default: no limit]",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
+    default="info",
+    show_default=True,
+)
+def worker(
+    target: str, processes: int | None, threads: int, memory_max: int | None, log_level: str
+) -> None:
+    """Execute the tasks of an App or a SyncApp, such as shop.jobs:app.
+
+    A task that exceeds its timeout is ended with its process, which is replaced. SIGTERM or Ctrl-C lets
+    running tasks finish, and a second one stops at once.
+    """
+    from cache.durable.supervisor.messages import Settings
+    from cache.durable.supervisor.supervisor import default_processes, supervise
+
+    sys.path.insert(0, str(Path.cwd()))
+    settings = Settings(
+        loader="cache.durable.supervisor.loading:import_app",
+        arguments=[target],
+        processes=processes or default_processes(),
+        threads=threads,
+        memory_bytes_max=memory_max,
+        log_level=log_level,
+    )
+    try:
+        raise SystemExit(supervise(settings))
+    except CacheError as error:
+        fail(str(error), exit_code(error))

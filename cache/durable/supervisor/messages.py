@@ -1,0 +1,60 @@
+"""The settings that a child gets, and the reports that it sends back, each as a line of JSON."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from cache.durable.data.kills import Culprit
+from cache.options import MEMORY
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of the command."""
+
+    loader: str
+    """A function as `module:name`. Each process calls it with `arguments` to get the `App`."""
+    arguments: list[str]
+    processes: int
+    threads: int
+    memory_bytes_max: int | None
+    log_level: str
+
+
+def memory_size(text: str) -> int:
+    """Return the bytes of `--memory-max`, or raise `ValueError`."""
+    with suppress(ValueError):
+        if isinstance(size := MEMORY.read(text), int) and size > 0:
+            return size
+    raise ValueError(f"{text!r} is no size; write one with a unit, such as 512MiB")
+
+
+class Joining(msgspec.Struct, frozen=True, tag=True):
+    """The app has started, and may claim runs under this name."""
+
+    worker: str
+
+
+class Armed(msgspec.Struct, frozen=True, tag=True):
+    """An attempt with a timeout has begun."""
+
+    number: int
+    culprit: Culprit
+    text: str
+    """The message of its `TimeoutError`."""
+    kill_at: float
+    """An instant of the monotonic clock, which all processes of a host share."""
+
+
+class Disarmed(msgspec.Struct, frozen=True, tag=True):
+    """The code of that attempt has ended, with all its threads."""
+
+    number: int
+
+
+class Leaving(msgspec.Struct, frozen=True, tag=True):
+    """The app has begun to close."""
+
+
+Report = Joining | Armed | Disarmed | Leaving

@@ -1,0 +1,134 @@
+"""`Monitor`: a worker's link to its supervisor. It reports ahead, because a task may freeze the process."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from cache.durable.catalog import TaskSpec
+from cache.durable.data.claims import Room
+from cache.durable.data.kills import Culprit
+from cache.durable.data.rows import Lane
+from cache.durable.supervisor.messages import Armed, Disarmed, Joining, Report
+from cache.durable.worker.threads import start_thread
+from cache.logs import GuardedLogger
+
+logger = GuardedLogger(__name__)
+
+UNWINDING: Final = 2.0
+"""Seconds after its timeout within which an async task must have let its cancellation pass."""
+
+RECYCLED_SHARE: Final = 0.8
+"""Share of the memory limit above which an idle process leaves, so that a leak fails no later run."""
+
+
+@dataclass(eq=False, slots=True)
+class _Watch:
+    number: int
+    holders: int = 1
+    """The attempt itself, and each thread that it has started, until they end."""
+
+
+_WATCHES: Final[ContextVar[tuple[_Watch, ...]]] = ContextVar("cache.durable.watches", default=())
+
+
+class Monitor:
+    """Tells the supervisor which attempts have a deadline, and helps it to find a run that takes memory."""
+
+    def __init__(self, link: socket.socket, memory_bytes_max: int | None) -> None:
+        self._link, self._memory_bytes_max = link, memory_bytes_max
+        self._lock, self._numbers = threading.RLock(), itertools.count()
+        self._is_spent = False
+
+    def send(self, report: Report) -> None:
+        """Write a report, from any thread."""
+        with self._lock, suppress(OSError):  # Without its supervisor, this process is being killed.
+            self._link.sendall(msgspec.json.encode(report) + b"\n")
+
+    def announce(self, worker: str) -> None:
+        """Report the name under which this process is about to claim runs."""
+        self.send(Joining(worker))
+
+    @contextmanager
+    def watch(self, spec: TaskSpec, limit: asyncio.Timeout, culprit: Culprit) -> Iterator[None]:
+        """Have this process killed if the block, or a thread that it starts, outlasts the task's timeout."""
+        assert spec.timeout is not None
+        watch, outer = _Watch(next(self._numbers)), _WATCHES.get()
+        kill_at = time.monotonic() + spec.timeout + UNWINDING * spec.is_async
+        self.send(Armed(watch.number, culprit, str(spec.timeout_error()), kill_at))
+
+        def spare_cleanup() -> None:
+            if limit.when() is None:  # The cancellation of the run has lifted the timeout.
+                self.send(Disarmed(watch.number))
+
+        timer = asyncio.get_running_loop().call_later(spec.timeout, spare_cleanup)
+        _WATCHES.set((*outer, watch))
+        try:
+            yield
+        finally:
+            _WATCHES.set(outer)
+            timer.cancel()
+            self._hold([watch], -1)
+
+    def start_thread(self, function: Callable[[], None]) -> None:
+        """Start the thread of a blocking task, which stays under the timeouts of all its callers."""
+        watches = _WATCHES.get()
+
+        def run() -> None:
+            try:
+                function()
+            finally:
+                self._hold(watches, -1)
+
+        with self._lock:  # The thread lets go only after it was counted.
+            start_thread(run)
+            self._hold(watches, 1)
+
+    def _hold(self, watches: Collection[_Watch], count: int) -> None:
+        with self._lock:
+            for watch in watches:
+                watch.holders += count
+                if not watch.holders:
+                    self.send(Disarmed(watch.number))
+
+    def narrow(self, room: Room, active: Collection[Lane], *, has_worked: bool) -> Room:
+        """Return the part of `room` to use beside the runs of these lanes.
+
+        Under a memory limit a suspect executes alone, so that the next kill has one culprit.
+        """
+        if self._memory_bytes_max is None:
+            return room
+        if has_worked and not active:
+            self._leave_if_spent(self._memory_bytes_max)
+        if self._is_spent or any(lane.is_suspect for lane in active):
+            return msgspec.structs.replace(room, bodies=0, children=0)
+        if active:
+            return msgspec.structs.replace(room, suspects=0)
+        return msgspec.structs.replace(room, bodies=1, children=1)
+
+    def _leave_if_spent(self, limit: int) -> None:
+        if not self._is_spent and (size := resident_bytes(os.getpid())) > RECYCLED_SHARE * limit:
+            self._is_spent = True
+            text = "durable.process_recycled pid=%d: it keeps %d MiB between tasks, close to --memory-max"
+            logger.info(text, os.getpid(), size >> 20)
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the resident memory of a process; 0 if it has ended."""
+    with suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    return 0

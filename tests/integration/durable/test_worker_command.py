@@ -1,0 +1,204 @@
+"""`cache worker`, with real processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from cache.durable import TaskFailedError
+from tests.integration.durable.supervised import declare
+from tests.integration.host.workers import until
+
+pytestmark = pytest.mark.processes
+
+ROOT = Path(__file__).resolve().parents[3]
+PATIENCE = 60
+MODULE = """
+from tests.integration.durable.supervised import declare
+jobs = declare({url!r}).jobs
+app = jobs.app
+jobs.start()
+"""
+
+
+@pytest.fixture
+def url(tmp_path):
+    return f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}/store"
+
+
+@pytest.fixture
+def shop(tmp_path, url):
+    (tmp_path / "shop.py").write_text(MODULE.format(url=url))
+    shop = declare(url)
+    with shop.jobs:
+        yield shop
+
+
+@pytest.fixture
+def start(tmp_path):
+    started = []
+
+    def start(*options, target="shop:app"):
+        with (tmp_path / "log").open("a") as log:
+            command = [sys.executable, "-m", "cache", "worker", target, *options]
+            environment = os.environ | {"PYTHONPATH": str(ROOT)}
+            started.append(subprocess.Popen(command, cwd=tmp_path, env=environment, stderr=log))
+        return started[-1]
+
+    yield start
+    for supervisor in started:
+        supervisor.kill()
+        supervisor.wait()
+    sys.stderr.write((tmp_path / "log").read_text())
+
+
+def pids(path):
+    return [int(one) for one in path.read_text().split()] if path.exists() else []
+
+
+def is_alive(pid):
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    return False
+
+
+def test_blocking_tasks_spread_over_the_processes_and_finish_at_sigterm(shop, start, tmp_path):
+    supervisor = start("--processes=2", target="shop:jobs")
+    runs = [shop.jobs.submit(shop.held, "held") for _ in range(3)]
+    until(lambda: len(pids(tmp_path / "held")) == 2)
+
+    supervisor.terminate()
+    until(lambda: "supervisor_stopping" in (tmp_path / "log").read_text())
+    (tmp_path / "go").touch()
+
+    assert 0 == supervisor.wait(PATIENCE)
+    assert 2 == len({run.result(0) for run in runs[:2]} - {supervisor.pid})
+    assert not any(map(is_alive, pids(tmp_path / "held")))
+
+
+def test_a_second_signal_stops_at_once_and_counts_no_crash(shop, start, tmp_path):
+    supervisor, run = start("--processes=1"), shop.jobs.submit(shop.freezes_with_a_program)
+    frozen = until(lambda: pids(tmp_path / "frozen"))
+
+    supervisor.send_signal(signal.SIGINT)
+    until(lambda: "supervisor_stopping" in (tmp_path / "log").read_text())
+    supervisor.send_signal(signal.SIGINT)
+
+    assert 130 == supervisor.wait(15)
+    until(lambda: not any(map(is_alive, frozen)))
+    assert ("waiting", 0) == (run.status().state, run.status().failures)
+
+
+def test_a_killed_supervisor_leaves_no_process_and_other_workers_take_over(shop, start, tmp_path):
+    supervisor, run = start("--processes=1"), shop.jobs.submit(shop.freezes_with_a_program)
+    frozen = until(lambda: pids(tmp_path / "frozen"))
+
+    supervisor.kill()
+    until(lambda: not any(map(is_alive, frozen)))
+    start("--processes=1")
+
+    with pytest.raises(TaskFailedError, match="crashes_max"):
+        run.result(PATIENCE)
+
+
+def test_a_child_that_dies_is_replaced(shop, start):
+    start("--processes=1")
+    before = shop.jobs.submit(shop.pid).result(PATIENCE)
+
+    with pytest.raises(TaskFailedError, match="crashes_max"):
+        shop.jobs.submit(shop.crash).result(PATIENCE)
+
+    assert before != shop.jobs.submit(shop.pid).result(PATIENCE)
+
+
+@pytest.mark.parametrize(
+    ("name", "attempts", "processes"),
+    [("blocks", 2, 1), ("holds_the_gil", 2, 2), ("swallows", 1, 1)],
+)
+def test_a_task_beyond_its_timeout_ends_with_its_process(
+    shop, start, tmp_path, name, attempts, processes
+):
+    """With `crashes_max=1`, a bystander would fail if the kill counted as its crash."""
+    start(f"--processes={processes}")
+    bystanders = [shop.jobs.submit(shop.bystander) for _ in range(4)]
+    until(lambda: len(pids(tmp_path / "bystander")) == 4)
+    run = shop.jobs.submit(getattr(shop, name))
+
+    with pytest.raises(TaskFailedError, match=rf"TimeoutError: {name} took over timeout=0\.5 s"):
+        run.result(PATIENCE)
+
+    until(lambda: not any(map(is_alive, pids(tmp_path / name))))
+    assert attempts == run.status().failures == len(pids(tmp_path / name))
+    (tmp_path / "go").touch()
+    assert all(one.result(PATIENCE) for one in bystanders)
+
+
+@pytest.mark.parametrize("name", ["blocks", "holds_the_gil"])
+def test_a_step_beyond_its_timeout_follows_its_own_retries(shop, start, tmp_path, name):
+    start("--processes=1")
+
+    run = shop.jobs.submit(shop.workflow, name)
+
+    assert f"{name} took over timeout=0.5 s" == run.result(PATIENCE)
+    assert 2 == len(set(pids(tmp_path / name))) == len(pids(tmp_path / name))
+    assert (1, 0) == (len(pids(tmp_path / "first")), run.status().failures)
+
+
+def test_a_task_that_yields_to_its_timeout_keeps_its_process(shop, start, tmp_path):
+    start("--processes=1")
+
+    with pytest.raises(TaskFailedError, match="TimeoutError"):
+        shop.jobs.submit(shop.yields).result(PATIENCE)
+
+    assert [shop.jobs.submit(shop.pid).result(PATIENCE)] * 2 == pids(tmp_path / "yields")
+
+
+def test_only_the_run_that_takes_the_memory_fails(shop, start, tmp_path):
+    start("--processes=1", "--memory-max=250MiB")
+    bystander = shop.jobs.submit(shop.bystander)
+    until(lambda: pids(tmp_path / "bystander"))
+    hog = shop.jobs.submit(shop.hog)
+    until(lambda: len(pids(tmp_path / "bystander")) == 2)
+    (tmp_path / "go").touch()
+
+    with pytest.raises(TaskFailedError, match=r"MemoryError: hog .* --memory-max=250MiB"):
+        hog.result(PATIENCE)
+
+    assert bystander.result(PATIENCE)
+    assert (1, 0) == (hog.status().failures, bystander.status().failures)
+
+
+def test_a_process_that_leaks_is_replaced_between_tasks(shop, start):
+    start("--processes=1", "--memory-max=200MiB")
+
+    runs = [shop.jobs.submit(shop.leak, 175 * 2**20) for _ in range(2)]
+
+    assert 2 == len({run.result(PATIENCE) for run in runs})
+
+
+@pytest.mark.parametrize(
+    ("module", "arguments", "code", "text"),
+    [
+        ("", ["absent:app"], 2, "cannot import absent"),
+        ("", ["shop.py/app"], 2, "write MODULE:NAME"),
+        ("app = 1", ["shop"], 2, "shop:app is no App or SyncApp"),
+        ("import absent", ["shop"], 1, "No module named 'absent'"),
+        ("from cache.durable import App; app = App('local://')", ["shop"], 2, "in one process"),
+        ("", ["shop", "--memory-max=512"], 2, "such as 512MiB"),
+        (MODULE, ["shop", "--processes=1", "--memory-max=1MiB"], 1, "beyond --memory-max=1MiB"),
+    ],
+    ids=["no module", "a path", "no app", "faulty", "local", "no unit", "too little memory"],
+)
+def test_a_worker_that_cannot_start_exits_with_the_cause(
+    start, tmp_path, url, module, arguments, code, text
+):
+    (tmp_path / "shop.py").write_text(module.format(url=url))
+
+    assert code == start(*arguments[1:], target=arguments[0]).wait(PATIENCE)
+    assert text in (tmp_path / "log").read_text()
