@@ -75,6 +75,7 @@ nav:
       - events.md
   - Durable work:
       - Background jobs: jobs.md
+      - workers.md
       - workflows.md
       - jobs_on_hosts.md
       - placing_tasks.md

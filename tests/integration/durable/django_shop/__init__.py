@@ -1,0 +1,1 @@
+"""A Django project. `test_django.py` runs its cases in other processes, because settings are global."""
