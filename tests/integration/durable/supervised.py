@@ -25,6 +25,10 @@ def note(name: str) -> int:
 
 def declare(url: str) -> SimpleNamespace:
     app = App(url, AppConfig(crashes_max=1))
+    return SimpleNamespace(jobs=SyncApp(app, worker=False), **_slow(app) | _harmful(app))
+
+
+def _slow(app: App) -> dict[str, object]:
     limited = app.task(timeout=0.5, retries=1, backoff=0.01)
 
     @app.task
@@ -80,6 +84,10 @@ def declare(url: str) -> SimpleNamespace:
             return str(error)
         return "in time"
 
+    return locals()
+
+
+def _harmful(app: App) -> dict[str, object]:
     @app.task(retries=0)
     def hog() -> None:
         note("hog")
@@ -104,5 +112,4 @@ def declare(url: str) -> SimpleNamespace:
         Path("frozen").write_text(f"{os.getpid()} {program.pid}")
         ctypes.PyDLL(None).sleep(600)
 
-    jobs = SyncApp(app, worker=False)
-    return SimpleNamespace(**locals())
+    return locals()

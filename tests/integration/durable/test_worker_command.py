@@ -14,6 +14,7 @@ import pytest
 from cache.durable import TaskFailedError
 from tests.integration.durable.supervised import declare
 from tests.integration.host.workers import until
+from tests.ports import free_port
 
 pytestmark = pytest.mark.processes
 
@@ -28,7 +29,12 @@ jobs.start()
 
 
 @pytest.fixture
-def url(tmp_path):
+def url(tmp_path, request):
+    if (store := getattr(request, "param", "host")) == "postgresql":
+        return request.getfixturevalue("postgres").url
+    if store == "raft":
+        member = f"127.0.0.1:{free_port()}"
+        return f"cluster://{member}/shop?consistent.expected_size=1&data_dir={tmp_path}"
     return f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}/store"
 
 
@@ -148,6 +154,16 @@ def test_a_step_beyond_its_timeout_follows_its_own_retries(shop, start, tmp_path
     assert f"{name} took over timeout=0.5 s" == run.result(PATIENCE)
     assert 2 == len(set(pids(tmp_path / name))) == len(pids(tmp_path / name))
     assert (1, 0) == (len(pids(tmp_path / "first")), run.status().failures)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["postgresql", "raft"], indirect=True)
+def test_a_kill_is_recorded_in_a_shared_store(shop, start):
+    start("--processes=2")
+
+    run = shop.jobs.submit(shop.workflow, "holds_the_gil")
+
+    assert "holds_the_gil took over timeout=0.5 s" == run.result(PATIENCE)
 
 
 def test_a_task_that_yields_to_its_timeout_keeps_its_process(shop, start, tmp_path):
