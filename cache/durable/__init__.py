@@ -1,10 +1,11 @@
 """Durable work without a broker: background tasks, cron, singletons, workflows and entities."""
 
-from cache.durable.app import App, TaskOptions
+from cache.durable.app import App
 from cache.durable.check import Difference
 from cache.durable.config import AppConfig
 from cache.durable.cron import Tick
 from cache.durable.data.rows import RunState, Why
+from cache.durable.declaring import TaskOptions
 from cache.durable.entities import Entities, Entity, task
 from cache.durable.errors import (
     Fatal,

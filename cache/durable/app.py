@@ -10,26 +10,26 @@ from collections.abc import Callable, Coroutine
 from dataclasses import Field
 from datetime import datetime
 from types import TracebackType
-from typing import Any, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
+from typing import Any, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from cache.asyncio_cleanup import anyio_shield
 from cache.background import wait_for
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.node import Node
-from cache.durable.catalog import Catalog, EntitySpec, TaskSpec, source_digest
+from cache.durable.catalog import Catalog, EntitySpec, TaskSpec
 from cache.durable.check import Difference, differences
 from cache.durable.client import Client
-from cache.durable.config import AppConfig, Duration, check_name, check_run_id, seconds
+from cache.durable.config import AppConfig, check_name, check_run_id
 from cache.durable.cron import Schedule, Tick
 from cache.durable.data.claims import owner_of
 from cache.durable.data.queries import CountRuns, ReadRuns, ReadSteps
 from cache.durable.data.rows import SHARD_COUNT
 from cache.durable.data.tables import unknown_run
+from cache.durable.declaring import TaskOptions, spec_of
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.frames import CURRENT
 from cache.durable.locations import location_of
 from cache.durable.moving import Moved, move_work
-from cache.durable.placement import Workers, check_priority
 from cache.durable.reports import Report
 from cache.durable.runs import Run, Runs
 from cache.durable.schedules import Schedules
@@ -39,7 +39,6 @@ from cache.durable.supervisor.monitor import Monitor
 from cache.durable.tasks import BlockingTask, Task
 from cache.durable.worker.threads import StartThread, start_thread
 from cache.durable.worker.worker import Worker
-from cache.durations import parse_rate
 from cache.errors import ConfigError, require
 from cache.forks import watch
 from cache.interface import Cache
@@ -50,31 +49,6 @@ from cache.sync import SyncCache
 P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[[], Any])
-
-
-class TaskOptions(TypedDict, total=False):
-    """The options of `App.task` and `App.cron`."""
-
-    name: str
-    """The name under which runs are stored; the function's name by default. Keep it when you rename."""
-    retries: int
-    """Number of further attempts after an exception; 3 by default."""
-    backoff: Duration
-    """The pause before the first retry; 1 s by default. It doubles, up to 5 minutes."""
-    timeout: Duration | None
-    """The limit for one attempt in one worker, including its sleeps; none by default."""
-    version: int
-    """The number that `version()` returns in runs that are submitted from now on; 1 by default."""
-    queue: str | None
-    """Runs of one queue start in the order of their submission. Without `on=`, all run in one worker."""
-    concurrency: int | None
-    """Number of runs of the queue that execute at once. Without `queue`, the task gets one of its own."""
-    rate: str | None
-    """Starts of its attempts in all workers together, evenly spaced: "10/s", or "500/hour"."""
-    priority: int
-    """From -100 to 100; 0 by default. Of the runs that wait for the same slot, a higher one starts first."""
-    on: Workers
-    """Lets the task run on any of these workers that has a free slot. Such a task makes no steps."""
 
 
 class TaskDecorator(Protocol):
@@ -256,66 +230,10 @@ class App:
         return entities
 
     def _spec(self, function: Any, options: TaskOptions, *, is_scheduled: bool = False) -> TaskSpec:
-        if (
-            not callable(function)
-            or inspect.isgeneratorfunction(function)
-            or inspect.isasyncgenfunction(function)
-        ):
-            raise ConfigError(
-                f"{function!r}: a task is a function that returns; options take keywords"
-            )
-        if isinstance(function, Task):  # It would count as a blocking function.
-            raise ConfigError(
-                f"{function.name} is a task already; declare another function that calls it"
-            )
-        if _is_unbound_method(function):
-            raise ConfigError(
-                f"{function.__qualname__} is a method, and its object cannot be stored; declare a function"
-                " that takes the object's id, or write app.task(instance.method), or @task in an Entity"
-            )
-        if unknown := options.keys() - TaskOptions.__annotations__.keys():
-            known = ", ".join(TaskOptions.__annotations__)
-            raise ConfigError(f"{min(unknown)}: no such option of a task; there are {known}")
-        name = check_name("name", options.get("name", getattr(function, "__name__", None)))
-        self._check_declarable(
-            name, is_taken=name in self._catalog.tasks | self._catalog.singletons
-        )
-        queue, limit = options.get("queue"), options.get("concurrency")
-        given = options.get("timeout")
-        timeout = None if given is None else seconds("timeout", given)
-        require(timeout != 0, "timeout", given, "must be above 0, or None for no limit")
-        retries, version = options.get("retries", 3), options.get("version", 1)
-        for option, value, least in (
-            ("retries", retries, 0),
-            ("version", version, 1),
-            ("concurrency", 1 if limit is None else limit, 1),
-        ):
-            is_valid = type(value) is int and value >= least
-            require(is_valid, option, value, f"must be a whole number of at least {least}")
-        if queue is not None:
-            require(
-                ":" not in check_name("queue", queue), "queue", queue, "must not contain a colon"
-            )
-        on = options.get("on")
-        require(isinstance(on, Workers | None), "on", on, "must be Workers(…)")
-        check_priority(options.get("priority", 0))
-        return TaskSpec(
-            name=name,
-            function=function,
-            code=source_digest(function),
-            retries=retries,
-            backoff=seconds("backoff", options.get("backoff", 1.0)),
-            timeout=timeout,
-            version=version,
-            queue=queue or (name if limit else None),
-            on=on,
-            priority=options.get("priority", 0),
-            origin="" if "name" in options else _origin(function),
-            rate=None if (rate := options.get("rate")) is None else parse_rate(rate),
-            has_own_queue=queue is None,
-            is_scheduled=is_scheduled,
-            concurrency=self._catalog.concurrency,
-        )
+        catalog = self._catalog
+        spec = spec_of(function, options, catalog.concurrency, is_scheduled=is_scheduled)
+        self._check_declarable(spec.name, is_taken=spec.name in catalog.tasks | catalog.singletons)
+        return spec
 
     def _check_declarable(self, name: str, *, is_taken: bool) -> None:
         if self._is_open:
@@ -485,26 +403,6 @@ class App:
             ConfigError: a process is using the files, or the work is not on one host.
         """
         return await self._session.location.salvage()
-
-
-def _origin(function: Any) -> str:
-    """Return the module of a function; "" for a script, which others import under another name."""
-    module = str(getattr(function, "__module__", ""))
-    return "" if module in ("__main__", "__mp_main__") else module
-
-
-def _is_unbound_method(function: Any) -> bool:
-    """Return whether a function of a class takes `self` or `cls`, without an annotation to store it by."""
-    if not inspect.isfunction(function) or hasattr(function, TASK_MARK):
-        return False
-    scope = function.__qualname__.rpartition(".")[0]
-    first = next(iter(inspect.signature(function).parameters.values()), None)
-    return (
-        scope.rpartition(".")[2].isidentifier()
-        and first is not None
-        and first.name in ("self", "cls")
-        and first.annotation is first.empty
-    )
 
 
 def _require_parameters(function: Any, wanted: str, *args: object) -> None:

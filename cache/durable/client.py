@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, TypeVar
 
-from cache.asyncio_cleanup import cancel_and_wait, mark_retrieved
+from cache.asyncio_cleanup import mark_retrieved
+from cache.cluster.scope import Scope
 from cache.durable.config import AppConfig
 from cache.durable.data.operation import Operation
 from cache.durable.data.queries import ReadEndings
@@ -116,7 +117,7 @@ class Client:
         self._listening = asyncio.Lock()
         self._is_listening = self._has_outage = False
         self._awaited: dict[str, dict[asyncio.Future[Ending], None]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._scope = Scope("cache.durable")
         self._pump = self.spawn(self._send_all(), "client")
         self._watcher: asyncio.Task[None] | None = None
 
@@ -132,10 +133,7 @@ class Client:
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a task that `close` cancels. It has none of the caller's context variables."""
-        task = self.loop.create_task(work, name=f"cache.durable.{name}", context=Context())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return Context().run(self._scope.spawn, work, name=name)
 
     def new_name(self) -> str:
         """Return a name that no other worker has had."""
@@ -186,7 +184,7 @@ class Client:
     async def close(self) -> None:
         """End all calls, and disconnect."""
         try:
-            await cancel_and_wait(self._tasks)
+            await self._scope.close()
         finally:
             await self.database.close()
 

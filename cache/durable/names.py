@@ -23,8 +23,8 @@ def mismatches(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
             yield (
                 "name_clash",
                 (
-                    f"the task {task} is {own}.{task} here, but {origin}.{task} in another process, and either"
-                    " may get the other's runs; give them different name=, or the same if the function has moved"
+                    f"the task {task} is {own}.{task} here, but {origin}.{task} in another process, and"
+                    " either may get the other's runs; give them different name=, or the same after a move"
                 ),
             )
     orphans = {
@@ -37,7 +37,7 @@ def mismatches(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
         yield (
             "unknown_task",
             (
-                f"runs of {task} (version {version}) wait, but no worker declares it; import it, give a renamed"
+                f"runs of {task} (version {version}) wait, but no worker has it; import it, give a renamed"
                 f" task name={task!r}, or cancel them"
             ),
         )

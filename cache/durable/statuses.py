@@ -131,7 +131,9 @@ def statuses_of(page: Page) -> list[RunStatus]:
 def _status(run: Row, page: Page) -> RunStatus:
     details, is_waiting = run.details, run.state is RunState.WAITING
     failure = None if run.state is RunState.DONE else details.failure
-    error = failure and f"{'its clean-up failed: ' * details.is_cancelled}{failure}"
+    error = (
+        None if failure is None else f"{'its clean-up failed: ' * details.is_cancelled}{failure}"
+    )
     return RunStatus(
         id=run.id,
         number=run.seq,
@@ -140,12 +142,12 @@ def _status(run: Row, page: Page) -> RunStatus:
         why=_why(run, page) if is_waiting else None,
         until=details.until if is_waiting and (details.until or 0.0) > page.now else None,
         signals=details.signals if is_waiting else (),
-        progress=details.progress and Progress(*astuple(details.progress)),
+        progress=None if details.progress is None else Progress(*astuple(details.progress)),
         step=details.step or None,
         is_cleaning_up=details.is_cancelled and not run.kept,
         failures=details.failures,
         error=details.difference or error,
-        traceback=failure and f"{failure.trace}{failure}",
+        traceback=None if failure is None else f"{failure.trace}{failure}",
         code=details.code or None,
         member=details.member or None,
         submitted=run.submitted,

@@ -85,7 +85,8 @@ def progress(done: float, total: float | None = None, text: str = "") -> None:
 
     The latest report is stored four times a second. Outside a run, nothing happens.
     """
-    for name, value in (("done", done), ("total", total or 0)):
+    given: dict[str, object] = {"done": done, "total": total or 0}
+    for name, value in given.items():
         require(isinstance(value, Real) and math.isfinite(value), name, value, "must be a number")
     if (frame := CURRENT.get()) is not None and frame.reporter is not None:
         whole = None if total is None else float(total)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import msgspec
-from xxhash import xxh3_128_hexdigest
 
 from cache.durable.data import transitions
 from cache.durable.data.duties import declare_schedules, retire_undeclared
@@ -49,11 +48,9 @@ class Drain(Operation[None], frozen=True):
 
 
 def _put_worker(tables: Tables, name: str, offer: Offer) -> None:
-    encoded = encode(offer)
     tables.write(
-        "INSERT INTO jobs_workers VALUES (?, ?, ?) ON CONFLICT (name)"
-        " DO UPDATE SET digest = excluded.digest, offer = excluded.offer",
-        (name, xxh3_128_hexdigest(encoded), encoded),
+        "INSERT INTO jobs_workers VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET offer = excluded.offer",
+        (name, encode(offer)),
     )
 
 

@@ -82,7 +82,7 @@ class ReadDue(LongQuery[list[tuple[int, Page]]], frozen=True):
                     f"{is_due} ORDER BY due, seq LIMIT ?", (lane, tables.now, self.limit)
                 )
                 if runs := [run for run in runs if run.state is RunState.WAITING]:
-                    statement = f"SELECT count(*) FROM jobs_runs WHERE {is_due}"  # noqa: S608  # No user's text.
+                    statement = f"SELECT count(*) FROM jobs_runs WHERE {is_due}"  # No user's text.
                     if lane_of(lane).unfit:
                         statement += " AND state = 'waiting'"
                     count = tables.read(statement, (lane, tables.now))[0][0]

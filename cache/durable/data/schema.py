@@ -93,7 +93,5 @@ CREATE TABLE jobs_singletons (
 
 CREATE TABLE jobs_rates (task TEXT NOT NULL PRIMARY KEY, due DOUBLE PRECISION NOT NULL);
 
-CREATE TABLE jobs_workers (
-    name TEXT NOT NULL PRIMARY KEY, digest TEXT NOT NULL, offer BLOB NOT NULL
-);
+CREATE TABLE jobs_workers (name TEXT NOT NULL PRIMARY KEY, offer BLOB NOT NULL);
 """  # No user's text is in it.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -38,14 +39,11 @@ _PUT_WITH_PAYLOAD: Final = f"UPDATE jobs_runs SET {_CHANGING}, payload = ? WHERE
 LAST: Final = "\U0010ffff"
 """Follows a prefix in the upper bound of the texts that begin with it."""
 
-OFFERS_MAX: Final = 256
-
 encode: Final = msgspec.msgpack.Encoder().encode
 _STATES: Final = {state.value: state for state in RunState}
 _DETAILS: Final = msgspec.msgpack.Decoder(Details)
 _STEPS: Final = msgspec.msgpack.Decoder(StepRecord)
 _SCHEDULES: Final = msgspec.msgpack.Decoder(ScheduleRecord)
-_offers: dict[str, Offer] = {}
 
 
 class Transaction(Protocol):
@@ -192,17 +190,8 @@ class Tables:
 
     def workers(self) -> dict[str, Offer]:
         """Return the workers by name. One that has died stays until another one notices that."""
-        workers = {}
-        for name, digest in self.read("SELECT name, digest FROM jobs_workers ORDER BY name"):
-            if (offer := _offers.get(digest)) is None:
-                if len(_offers) >= OFFERS_MAX:
-                    _offers.clear()
-                statement = "SELECT offer FROM jobs_workers WHERE digest = ? LIMIT 1"
-                for (encoded,) in self.read(statement, (digest,)):
-                    offer = _offers[digest] = msgspec.msgpack.decode(encoded, type=Offer)
-            if offer is not None:
-                workers[name] = offer
-        return workers
+        found = self.read("SELECT name, offer FROM jobs_workers ORDER BY name")
+        return {name: _offer_of(offer) for name, offer in found}
 
     def lanes(self) -> list[tuple[Any, ...]]:
         """Return each lane with waiting runs, and its first due time. That takes two seeks for each."""
@@ -219,6 +208,11 @@ class Tables:
         """Return the schedules that the rest of a statement selects."""
         found = self.read(f"SELECT record FROM jobs_schedules WHERE {condition}", values)
         return [_SCHEDULES.decode(record) for (record,) in found]
+
+
+@lru_cache(maxsize=256)
+def _offer_of(encoded: bytes) -> Offer:
+    return msgspec.msgpack.decode(encoded, type=Offer)
 
 
 def row_of(values: Sequence[Any]) -> Row:

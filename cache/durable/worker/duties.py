@@ -8,6 +8,7 @@ from contextvars import Context
 from typing import Final
 from zoneinfo import ZoneInfo
 
+from cache.cluster.scope import Scope
 from cache.durable.catalog import BACKOFF_MAX, Catalog, TaskSpec, backoff
 from cache.durable.client import Client
 from cache.durable.cron import Schedule, Tick
@@ -53,12 +54,13 @@ class Singletons:
         self.running: dict[str, asyncio.Task[None]] = {}
         self.tasks: dict[asyncio.Task[None], str] = {}
         """Also has those that were stopped, and have yet to end."""
+        self._scope = Scope("cache.durable.singleton")
         self._client, self._catalog, self._threads = client, catalog, threads
 
     def start(self, name: str, token: int) -> None:
         """Call a singleton until `stop`."""
         work = self._keep_running(self._catalog.singletons[name], token, self._client.name)
-        task = self._client.loop.create_task(work, name=f"cache.durable.{name}", context=Context())
+        task = Context().run(self._scope.spawn, work, name=name)
         self.running[name], self.tasks[task] = task, name
         task.add_done_callback(self.tasks.pop)
 

@@ -9,6 +9,7 @@ from contextvars import Context
 from functools import partial
 from typing import Final
 
+from cache.cluster.scope import Scope
 from cache.durable.catalog import Catalog, backoff
 from cache.durable.client import Client
 from cache.durable.data import holding
@@ -56,6 +57,7 @@ class Runner:
         self.tasks: dict[asyncio.Task[None], str] = {}
         """The bodies, each with the name of its task. One that swallows its cancellation stays."""
         self.ended_count = 0
+        self._scope = Scope("cache.durable.run")
         self._catalog, self._offer, self._on_room = catalog, offer, on_room
         bodies, threads = config.bodies_max, config.threads_max
         self._room = Room(bodies, bodies, 1, threads, dict(config.resources))
@@ -86,8 +88,7 @@ class Runner:
         self._occupy(execution)
         if run.details.has_steps or run.mail:
             self._early_news[execution] = []
-        name = f"cache.durable.run.{run.task}"
-        task = self.client.loop.create_task(self._execute(execution), name=name, context=Context())
+        task = Context().run(self._scope.spawn, self._execute(execution), name=run.task)
         self.tasks[task] = run.task
         task.add_done_callback(self.tasks.pop)
 
@@ -211,7 +212,9 @@ class Runner:
             self.ended_count += 1
             execution.send(self._ending(execution, outcome))
 
-    def _ending(self, execution: Execution, outcome: Outcome) -> Operation[None]:
+    def _ending(
+        self, execution: Execution, outcome: bytes | Failure | Changed | Restarted | Evicted
+    ) -> Operation[None]:
         run, spec = execution.run, execution.spec
         match outcome:
             case Changed(difference):
@@ -228,8 +231,8 @@ class Runner:
                 return holding.Fail(
                     run.seq, run.token, outcome, spec.code, pause, execution.is_cancelled
                 )
-        assert outcome is not None
-        return holding.Succeed(run.seq, run.token, outcome)
+            case bytes():
+                return holding.Succeed(run.seq, run.token, outcome)
 
     def _pause_after(self, execution: Execution, failure: Failure) -> float | None:
         """Log a failure, and return the seconds before the next attempt if there is one."""

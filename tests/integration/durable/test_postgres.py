@@ -1,4 +1,4 @@
-"""What only PostgreSQL and etcd have: connections, fail-over, privileges, and the caller's transaction."""
+"""Jobs on PostgreSQL and etcd: connections, fail-over, privileges, and the caller's transaction."""
 
 from __future__ import annotations
 

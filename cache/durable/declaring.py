@@ -1,0 +1,124 @@
+"""Checks a function and its options, and makes a `TaskSpec` of them."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, TypedDict
+
+from cache.durable.catalog import TaskSpec, source_digest
+from cache.durable.config import Duration, check_name, seconds
+from cache.durable.entities import TASK_MARK
+from cache.durable.placement import Workers, check_priority
+from cache.durable.tasks import Task
+from cache.durations import parse_rate
+from cache.errors import ConfigError, require
+
+# Any: the application's functions, in this whole module.
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task` and `App.cron`."""
+
+    name: str
+    """The name under which runs are stored; the function's name by default. Keep it when you rename."""
+    retries: int
+    """Number of further attempts after an exception; 3 by default."""
+    backoff: Duration
+    """The pause before the first retry; 1 s by default. It doubles, up to 5 minutes."""
+    timeout: Duration | None
+    """The limit for one attempt in one worker, including its sleeps; none by default."""
+    version: int
+    """The number that `version()` returns in runs that are submitted from now on; 1 by default."""
+    queue: str | None
+    """Runs of one queue start in the order of their submission. Without `on=`, all run in one worker."""
+    concurrency: int | None
+    """Number of runs of the queue that execute at once. Without `queue`, the task gets one of its own."""
+    rate: str | None
+    """Starts of its attempts in all workers together, evenly spaced: "10/s", or "500/hour"."""
+    priority: int
+    """From -100 to 100; 0 by default. Of the runs that wait for the same slot, a higher one starts first."""
+    on: Workers
+    """Lets the task run on any of these workers that has a free slot. Such a task makes no steps."""
+
+
+def spec_of(
+    function: Any, options: TaskOptions, concurrency: dict[str, int], *, is_scheduled: bool
+) -> TaskSpec:
+    """Return the declaration of a task, or raise `ConfigError`."""
+    _check_function(function)
+    if unknown := options.keys() - TaskOptions.__annotations__.keys():
+        known = ", ".join(TaskOptions.__annotations__)
+        raise ConfigError(f"{min(unknown)}: no such option of a task; there are {known}")
+    name = check_name("name", options.get("name", getattr(function, "__name__", None)))
+    queue, limit = options.get("queue"), options.get("concurrency")
+    given = options.get("timeout")
+    timeout = None if given is None else seconds("timeout", given)
+    require(timeout != 0, "timeout", given, "must be above 0, or None for no limit")
+    retries, version = options.get("retries", 3), options.get("version", 1)
+    for option, value, least in (
+        ("retries", retries, 0),
+        ("version", version, 1),
+        ("concurrency", 1 if limit is None else limit, 1),
+    ):
+        is_valid = type(value) is int and value >= least
+        require(is_valid, option, value, f"must be a whole number of at least {least}")
+    if queue is not None:
+        require(":" not in check_name("queue", queue), "queue", queue, "must not contain a colon")
+    on = options.get("on")
+    require(isinstance(on, Workers | None), "on", on, "must be Workers(…)")
+    check_priority(options.get("priority", 0))
+    return TaskSpec(
+        name=name,
+        function=function,
+        code=source_digest(function),
+        retries=retries,
+        backoff=seconds("backoff", options.get("backoff", 1.0)),
+        timeout=timeout,
+        version=version,
+        queue=queue or (name if limit else None),
+        on=on,
+        priority=options.get("priority", 0),
+        origin="" if "name" in options else _origin(function),
+        rate=None if (rate := options.get("rate")) is None else parse_rate(rate),
+        has_own_queue=queue is None,
+        is_scheduled=is_scheduled,
+        concurrency=concurrency,
+    )
+
+
+def _check_function(function: Any) -> None:
+    if (
+        not callable(function)
+        or inspect.isgeneratorfunction(function)
+        or inspect.isasyncgenfunction(function)
+    ):
+        raise ConfigError(f"{function!r}: a task is a function that returns; options take keywords")
+    if isinstance(function, Task):  # It would count as a blocking function.
+        raise ConfigError(
+            f"{function.name} is a task already; declare another function that calls it"
+        )
+    if _is_unbound_method(function):
+        raise ConfigError(
+            f"{function.__qualname__} is a method, and its object cannot be stored; declare a function"
+            " that takes the object's id, or write app.task(instance.method), or @task in an Entity"
+        )
+
+
+def _origin(function: Any) -> str:
+    """Return the module of a function; "" for a script, which others import under another name."""
+    module = str(getattr(function, "__module__", ""))
+    return "" if module in ("__main__", "__mp_main__") else module
+
+
+def _is_unbound_method(function: Any) -> bool:
+    """Return whether a function of a class takes `self` or `cls`, without an annotation to store it by."""
+    if not inspect.isfunction(function) or hasattr(function, TASK_MARK):
+        return False
+    scope = function.__qualname__.rpartition(".")[0]
+    first = next(iter(inspect.signature(function).parameters.values()), None)
+    return (
+        scope.rpartition(".")[2].isidentifier()
+        and first is not None
+        and first.name in ("self", "cls")
+        and first.annotation is first.empty
+    )
