@@ -28,6 +28,7 @@ from cache.durable import (
     signal,
     sleep,
 )
+from cache.durable.board import Board
 from cache.durable.data.history import LEAST
 from cache.durable.data.rows import Kept
 from tests.integration.etcd_server import etcd_server
@@ -239,6 +240,25 @@ async def test_searches_and_bulk_changes(shop):
     assert 2 == await shop.app.runs(task="rated").cancel()
     assert 4 == await shop.app.runs().purge()
     assert {} == await shop.app.counts()
+
+
+async def test_the_dashboard_reads_and_retries(shop):
+    shop.failing.add("pay")
+    with pytest.raises(TaskFailedError):
+        await (await shop.order.options(key="a").submit()).result()
+    await (await shop.pid.submit()).result()
+    await shop.rated.options(delay="1d").submit()
+    await shop.where.options(on=Workers(tags=["none"])).submit()
+    await shop.app.schedules.add("yearly", "@yearly", shop.pid)
+    board = Board(shop.app._session)
+
+    work, [cause] = await board.read("work", {}), await board.read("failed", {})
+
+    assert (1, 2, []) == (work["failed"], work["waiting"], work["problems"])
+    assert ("note", "ValueError: pay", True) == (cause["step"], cause["error"], cause["same_code"])
+    assert {"sleep", "worker"} == {row["kind"] for row in await board.read("waiting", {})}
+    assert ["failed"] == [one["state"] for one in (await board.read("run", {"id": "a"}))["steps"]]
+    assert "1 run begins again." == await board.change("retry", {"all": True, "until": work["now"]})
 
 
 async def test_work_outlasts_its_workers_and_history_ends(place, monkeypatch):
