@@ -77,6 +77,7 @@ nav:
       - Background jobs: jobs.md
       - workers.md
       - workflows.md
+      - operating_jobs.md
       - jobs_on_hosts.md
       - placing_tasks.md
       - job_guarantees.md
