@@ -220,6 +220,12 @@ class Ending(msgspec.Struct, frozen=True, array_like=True):
         return error
 
 
+def begins_cleanup(place: str) -> bool:
+    """Return whether this is the place of the first step that a branch makes after the run's cancellation."""
+    *outer, last = map(int, place.split("/"))
+    return last == CLEANUP_OFFSET + 1 and max(outer, default=0) <= CLEANUP_OFFSET
+
+
 def ending_name(place: str, digest: int) -> str:
     """Return the name of the mail for the step at `place`. A later attempt may make another call there."""
     return f"{ENDING}{place}/ {digest:x}"

@@ -304,6 +304,7 @@ class Branch(Frame):
         self._check_not_interrupted(name)
         place, self._count = self.next_place, self._next_number
         execution.next_places.discard(place)
+        execution.cleanups_ahead.discard(place)
         execution.next_places.add(self.next_place)
         if (record := execution.steps.get(place)) is None:
             self._check_count_and_depth(digest if kind is StepKind.GATHER else 0)

@@ -131,6 +131,8 @@ class Execution:
         self.steps, self.mail = Steps(), Mailbox()
         self.next_places: set[str] = set()
         """The place of the step that each branch would make next."""
+        self.cleanups_ahead: set[str] = set()
+        """The first steps of the clean-ups that an earlier pass has begun, and this one has not reached."""
         self.limits: dict[asyncio.Timeout, None] = {}
         """The timeouts of the open attempts."""
         self.waits: dict[Wait, None] = {}
@@ -212,6 +214,14 @@ class Execution:
                 self._cancel()
             else:  # In the middle of a replay, the body would not yet know the steps that it has to undo.
                 self.halt(Evicted(0.0))
+
+    def has_missed_cleanup(self, outcome: Changed | bytes) -> bool:
+        """Return whether a replay has left the clean-up that an earlier pass had begun.
+
+        It passes a wait that is no step, even if the cancellation came there. Other code could do no better,
+        so the run must neither wait for that, nor end as if all was undone.
+        """
+        return self.is_cleanup if isinstance(outcome, Changed) else bool(self.cleanups_ahead)
 
     def _limit_replay(self) -> None:
         self._timer = self.client.loop.call_later(self.config.cleanup_timeout, self._end_replay)

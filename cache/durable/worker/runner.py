@@ -16,7 +16,8 @@ from cache.durable.data import holding
 from cache.durable.data.claims import Room
 from cache.durable.data.look import News
 from cache.durable.data.operation import Operation
-from cache.durable.data.rows import Offer, Reported, Row, Why
+from cache.durable.data.rows import Offer, Reported, Row, Why, begins_cleanup
+from cache.durable.errors import UsageError
 from cache.durable.values import Failure
 from cache.durable.worker.branch import execute
 from cache.durable.worker.execution import (
@@ -104,6 +105,7 @@ class Runner:
                 early = self._early_news.pop(execution)
             for place, record in history.steps.items():
                 execution.steps.put(place, record)
+            execution.cleanups_ahead.update(filter(begins_cleanup, history.steps))
             execution.mail.add(history.mail, execution.run.mail)
             for news in early:
                 self.deliver(news)
@@ -217,6 +219,12 @@ class Runner:
     ) -> Operation[None]:
         run, spec = execution.run, execution.spec
         match outcome:
+            case Changed() | bytes() if execution.has_missed_cleanup(outcome):
+                text = (
+                    "its replay did not reach the clean-up that had begun; either the code has changed, or"
+                    " it was cancelled outside a step. Wait with cache.durable.sleep or signal"
+                )
+                return self._ending(execution, Failure.of(UsageError(text)))
             case Changed(difference):
                 logger.error("durable.code_changed run=%s: %s", run.id, difference)
                 return holding.Refuse(run.seq, run.token, difference)

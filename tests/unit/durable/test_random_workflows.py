@@ -344,6 +344,7 @@ class Code:
                 break
         faults, counts = ledger.faults, Counter(await self.tally.read())
         faults += [f"{one} does not end" for one in busy]
+        missed = {one.id for one in runs if "did not reach the clean-up" in str(one.error)}
         for node in ledger.nodes:
             if any(one.is_overtaken for one in node.undoes):
                 continue
@@ -355,7 +356,11 @@ class Code:
             signals = [n.result for n in ledger.nodes if (n.run, n.kind) == (run, "signal")]
             if any(signals.count(one) > 1 for one in signals if one not in (None, -1)):
                 faults.append(f"{run}: a signal arrived twice: {signals}")
-            if run not in ledger.moved:
+            if f"r{run}" in missed:
+                waits = (n for n in ledger.nodes if n.run == run and n.kind in ("idle", "lock"))
+                if not any(one.was_cancelled for one in waits):
+                    faults.append(f"{run}: the replay has missed a cancellation in a step")
+            elif run not in ledger.moved:
                 faults += [f"{run}: no clean-up of #{one.number}" for one in ledger.unfinished(run)]
         if any("code_changed" in one and "no parameter" not in one for one in log.messages):
             faults.append("deterministic code counts as changed")
@@ -410,7 +415,7 @@ def play(seed: int, log: pytest.LogCaptureFixture, *, has_host: bool) -> Ledger:
     return ledger
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(20), 1109, 1305])
 def test_random_workflows_survive_crashes(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     assert [] == play(seed, caplog, has_host=False).faults
 

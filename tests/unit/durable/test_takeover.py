@@ -1,6 +1,7 @@
 """The runs of a worker that dies, falls silent or leaves."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -245,6 +246,67 @@ def test_a_clean_up_keeps_its_retries(kills):
 
     assert (1, True) == (events.count("refunded"), 5 < len(events) < 11)
     assert ("cancelled", False, None) == (status.state, status.is_cleaning_up, status.error)
+
+
+@pytest.mark.parametrize("has_other_cleanup", [False, True])
+def test_a_clean_up_that_its_replay_misses_shows_as_failed(has_other_cleanup):
+    def load():
+        code = Shop([])
+        step = code.app.task(wait)
+
+        @code.app.task
+        async def order_slowly() -> None:
+            await step(0)
+            try:
+                await wait(2)  # It is no step, so the replay passes it.
+            except asyncio.CancelledError:
+                await step(60)
+                raise
+            if has_other_cleanup:
+                try:
+                    await step(1)
+                finally:
+                    await step(2)
+
+        code.order = order_slowly
+        return code
+
+    async def scenario(host):
+        first = await host.start()
+        run = await first.run(first.code.order.submit())
+        await wait(1)
+        await first.run(run.cancel())
+        await wait(1)
+        first.kill()
+        second = await host.start()
+        await wait(100)
+        return await second.run(second.code.app.run(run.id).status())
+
+    status = simulate_host(load, scenario)
+
+    assert ("failed", True) == (status.state, "did not reach the clean-up" in status.error)
+
+
+def test_close_leaves_a_task_that_swallows_its_cancellation_and_names_it(caplog):
+    def load():
+        code = Shop([])
+
+        @code.app.singleton
+        async def consume() -> None:
+            with suppress(asyncio.CancelledError):
+                await wait(3600)
+            await wait(3600)
+
+        return code
+
+    async def scenario(host):
+        worker = await host.start()
+        await wait(1)
+        await worker.close()
+        return host.world.now
+
+    assert simulate_host(load, scenario) < 1 + 20 + 10
+    assert "durable.task_abandoned task=consume" in caplog.text
 
 
 @pytest.mark.parametrize("fault", ["kill", "close", "cut"])
