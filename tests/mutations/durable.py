@@ -5,100 +5,84 @@ from __future__ import annotations
 from typing import Final
 
 from tests.mutations.catalogue import Mutation
-from tests.mutations.faults import after, assign, instead, never, returns, skip
+from tests.mutations.faults import assign, drop, instead, never, returns, skip
 
-UNIT: Final = "tests/unit/durable"
-SHARDS: Final = "tests/unit/cluster/consistent/test_shards.py"
+HOST: Final = "tests/unit/durable/test_host.py"
+TAKEOVER: Final = "tests/unit/durable/test_takeover.py"
+WORKFLOWS: Final = "tests/unit/durable/test_workflows.py"
+FAULTS: Final = "tests/integration/durable/test_faults.py"
 
 DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
-    Mutation("durable: no token check", "entries:judge", returns("[]"), f"{UNIT}/test_journal.py"),
+    Mutation(
+        "durable: no token check",
+        "Held.run",
+        drop("token"),
+        f"{TAKEOVER}::test_a_longer_silence_is_no_crash_and_its_worker_records_nothing",
+    ),
     Mutation(
         "durable: a write is acknowledged without a flush",
-        "Journal.commit",
-        skip("flush"),
-        f"{UNIT}/test_journal.py",
+        "HostDatabase._flush",
+        skip("sync_data"),
+        f"{FAULTS}::test_each_acknowledged_submit_follows_a_flush",
     ),
     Mutation(
-        "durable: a request is answered before its commit",
-        "Owner.serve",
-        skip("commit"),
-        f"{UNIT}/test_entities.py",
-    ),
-    Mutation(
-        "durable: a body goes on before its step is stored",
-        "Branch.step",
-        skip("commit", at=(2, 2)),
-        f"{UNIT}/test_host.py",
-    ),
-    Mutation(
-        "durable: a step is recorded before its body",
-        "Branch.step",
-        after("Step", "self._end(step, b'\\x01\\xc0')\nawait execution.commit()"),
-        f"{UNIT}/test_workflows.py",
-    ),
-    Mutation(
-        "durable: a turn stores its state without its reply",
-        "Replies._store",
-        skip("put"),
-        f"{UNIT}/test_entities.py",
-    ),
-    Mutation(
-        "durable: a key is forgotten at the end of its run",
-        "Runs._remove_later",
-        assign("keep_keyed", "0"),
-        f"{UNIT}/test_tasks.py",
-    ),
-    Mutation(
-        "durable: a replay sleeps the whole length again",
-        "Step.deadline",
-        skip("save"),
-        f"{UNIT}/test_workflows.py",
-    ),
-    Mutation(
-        "durable: a shard moves while a body runs",
-        "Member._reconcile",
-        instead("busy is_idle", "busy = set()"),
-        f"{UNIT}/test_host.py",
-    ),
-    Mutation(
-        "durable: a tick has no record",
-        "Schedules._tick",
-        skip("put"),
-        f"{UNIT}/test_schedules.py",
-    ),
-    Mutation(
-        "durable: a halted body makes further steps",
-        "Execution.check",
-        never("is_halted"),
-        f"{UNIT}/test_workflows.py",
-    ),
-    Mutation(
-        "durable: Raft checks no token",
-        "shards:_write",
+        "durable: a silence counts as a crash",
+        "Remove._may_repeat",
         instead(
-            "grants application", "grants = {one[0]: (one[1], command.member) for one in writes}"
+            "limit crashes_max",
+            "run.details.failure = None\ntransitions.end(tables, run, RunState.FAILED)\nreturn False",
         ),
-        SHARDS,
+        f"{TAKEOVER}::test_a_longer_silence_is_no_crash_and_its_worker_records_nothing",
     ),
     Mutation(
-        "durable: an evicted member keeps its tokens", "shards:_remove", never("owner"), SHARDS
+        "durable: a worker takes its own pause for the silence of others",
+        "Peers.observe",
+        assign("GAP_MAX", "now - self._observed_at, now"),
+        f"{TAKEOVER}::test_a_pause_of_the_whole_host_moves_nothing",
     ),
     Mutation(
-        "durable: the write of an evicted member is acknowledged",
-        "RaftStore._write",
-        returns("()", "writes"),
-        f"{UNIT}/test_cluster.py",
+        "durable: a claim whose reply is lost stays",
+        "Worker._claim_all",
+        skip("reconcile"),
+        f"{HOST}::test_a_call_whose_reply_is_lost_takes_effect_once",
     ),
     Mutation(
-        "durable: a worker without its store keeps its shards",
-        "ClaimingStore._lapse",
-        skip("update"),
-        f"{UNIT}/test_cluster.py",
+        "durable: a turn stores its state without its receipt",
+        "EndTurn.apply",
+        skip("add_receipt"),
+        f"{HOST}::test_a_call_whose_reply_is_lost_takes_effect_once",
     ),
     Mutation(
-        "durable: a dead member keeps its shards until its session ends",
-        "RaftStore._evictions",
-        returns("[]"),
-        f"{UNIT}/test_cluster.py",
+        "durable: concurrency counts only the runs of one claim",
+        "Choice._count_active",
+        never("places"),
+        f"{HOST}::test_concurrency_holds_for_all_workers_and_for_steps",
+    ),
+    Mutation(
+        "durable: a rate is not stored",
+        "Choice.make",
+        skip("write"),
+        f"{HOST}::test_a_rate_holds_for_all_workers_and_for_steps",
+    ),
+    Mutation(
+        "durable: the first worker takes all runs",
+        "Choice._admit",
+        never("share"),
+        f"{HOST}::test_equal_work_spreads_over_idle_workers",
+    ),
+    Mutation(
+        "durable: mail wakes no run that has left memory",
+        "transitions:post",
+        never("is_awaited"),
+        f"{HOST}::test_parked_runs_beyond_the_limit_leave_memory_and_continue",
+    ),
+    Mutation(
+        "durable: a missed clean-up counts as done",
+        "Execution.has_missed_cleanup",
+        returns("False"),
+        f"{TAKEOVER}::test_a_clean_up_that_its_replay_misses_shows_as_failed",
+    ),
+    Mutation(
+        "durable: a replay sleeps the whole length again", "Step.deadline", skip("save"), WORKFLOWS
     ),
 )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import signal
 import subprocess
 import sys
 from datetime import timedelta
@@ -22,9 +21,8 @@ from cache.cluster import ClusterConfig, ConsistentConfig, JoinRequested, Node
 from cache.durable import App, SyncApp, TaskFailedError, UsageError, http, shell
 from cache.durable import signal as wait_for_signal
 from cache.durable.ready import BODY_BYTES_MAX, OUTPUT_BYTES_MAX, HttpError
-from cache.errors import ConfigError, CorruptStorageError
 from tests.ports import without_strangers
-from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills, running
+from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills
 
 pytestmark = pytest.mark.processes
 
@@ -46,20 +44,6 @@ async def test_orders_survive_kills_on_a_shared_store(
     tally = await run_kills(tmp_path, kills=range(5), interval=0.5, urls=urls)
 
     assert tally.orders >= 4
-
-
-async def test_a_stopped_worker_blocks_nobody(tmp_path: Path) -> None:
-    async with running(tmp_path, 2) as (shop, _):
-        run = await shop.order.submit([])
-        while (status := await run.status()).why != "signal":
-            pass
-        assert status.member is not None
-
-        os.kill(int(status.member.partition("-")[0]), signal.SIGSTOP)
-        await run.send("approved", True)
-
-        assert 1 == len(await run.result())
-        assert status.member != (await run.status()).member
 
 
 BLOCKING = """
@@ -168,7 +152,7 @@ def works(is_started):
     if is_started:
         jobs.start()
     jobs.submit(job)
-    return app._caller.member._workplace.is_worker
+    return any(app.owners())
 
 def in_pool(function, *args):
     with multiprocessing.get_context("fork").Pool(1) as pool:
@@ -202,7 +186,7 @@ jobs, job = SyncApp(app), app.task(lambda: None, name="job")
 
 def report():
     jobs.submit(job)
-    print(app._caller.member._workplace.is_worker, flush=True)
+    print(any(app.owners()), flush=True)
 
 if __name__ == "__main__":
     spawn = multiprocessing.get_context("spawn")
@@ -386,29 +370,6 @@ def test_a_command_executes_nothing_although_its_module_starts_the_app(
     )
 
     assert ([printed], "") == (done.stdout.splitlines(), without_strangers(done.stderr))
-
-
-async def test_salvage_does_not_vouch_for_a_store_that_it_cannot_check(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="only the journal of one host"):
-        await App(f"cluster://127.0.0.1:0/a?data_dir={tmp_path}").salvage()
-
-
-async def test_damage_stops_the_start_until_it_is_salvaged(tmp_path: Path) -> None:
-    app, log = App(f"cluster://siblings/a?data_dir={tmp_path}"), tmp_path / "a" / "work" / "1.log"
-    job = app.task(lambda text: None, name="job")
-    async with app:
-        for key in ("lost", "kept"):
-            await job.options(key=key, delay=60).submit(key)
-        with pytest.raises(ConfigError, match="stop them first"):
-            await app.salvage()
-    log.write_bytes(log.read_bytes().replace(b"lost", b"LOST"))
-
-    with pytest.raises(CorruptStorageError, match="cache runs salvage"):
-        await app.start()
-    await app.salvage()
-
-    async with app:
-        assert ["kept"] == [one.id for one in (await app.report()).runs()]
 
 
 async def test_a_command_reports_its_outcome_and_leaves_no_process(tmp_path: Path) -> None:

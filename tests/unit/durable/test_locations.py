@@ -10,7 +10,8 @@ import pytest
 import cache
 from cache.cluster import ClusterConfig, EtcdPeers, Node
 from cache.durable import App
-from cache.durable.locations import InPostgres, OnCluster, OnHost
+from cache.durable.databases.postgres.location import InPostgres
+from cache.durable.databases.raft.location import OnCluster
 from cache.errors import ConfigError
 
 
@@ -55,7 +56,7 @@ def test_a_place_that_cannot_store_work_is_refused(where: Any, options: Any, pro
 
 
 def test_a_keeper_may_name_several_servers() -> None:
-    place = App("postgresql://a/b", keeper="etcd://etcd-1.local:2379,[::1]:2380/")._location
+    place = App("postgresql://a/b", keeper="etcd://etcd-1.local:2379,[::1]:2380/")._session.location
 
     assert isinstance(place, InPostgres)
     assert EtcdPeers(endpoints=("http://etcd-1.local:2379", "http://[::1]:2380")) == place.etcd
@@ -63,8 +64,8 @@ def test_a_keeper_may_name_several_servers() -> None:
 
 def test_a_cluster_without_disks_needs_consent_unless_this_member_has_no_vote() -> None:
     places = [
-        App(Node(), memory=True)._location,
-        App(Node(ClusterConfig.local(data=False)))._location,
+        App(Node(), memory=True)._session.location,
+        App(Node(ClusterConfig.local(data=False)))._session.location,
     ]
 
     assert [OnCluster] * 2 == [type(place) for place in places]
@@ -73,12 +74,12 @@ def test_a_cluster_without_disks_needs_consent_unless_this_member_has_no_vote() 
 def test_a_cache_and_its_url_name_the_same_application() -> None:
     url = "cluster://siblings/shop/users?peers=a:1&data_dir=/d"
 
-    places = [App(url)._location, App(cache.open(url))._location]
+    places = [App(url)._session.location, App(cache.open(url))._session.location]
 
     assert ["shop"] * 2 == [place.name for place in places if isinstance(place, OnCluster)]
     assert (
-        OnHost(Path("/d/shop/work"))
-        == App(cache.open("cluster://siblings/shop?data_dir=/d"))._location
+        Path("/d/shop/work")
+        == App(cache.open("cluster://siblings/shop?data_dir=/d"))._session.location.folder
     )
 
 
@@ -92,7 +93,10 @@ def test_a_cache_and_its_url_name_the_same_application() -> None:
     ],
 )
 def test_a_name_stays_inside_the_folder_of_its_url(app: str, name: str, folder: str) -> None:
-    assert OnHost(Path(folder)) == App(f"cluster://siblings/{app}?data_dir=/d", name=name)._location
+    assert (
+        Path(folder)
+        == App(f"cluster://siblings/{app}?data_dir=/d", name=name)._session.location.folder
+    )
 
 
 @pytest.mark.parametrize(("name", "folder"), [(None, "work"), ("billing", "work-billing")])

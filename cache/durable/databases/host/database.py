@@ -94,7 +94,7 @@ class HostDatabase(Database):
         while (done := self._attempt(self._own, operations)) is None:  # noqa: ASYNC110  # SQLite has no event.
             await asyncio.sleep(next(pauses))
         outcomes, has_changed = done
-        if has_changed and self._needs_disk(self._own, operations):
+        if self._needs_disk(self._own, operations, has_changed=has_changed):
             await in_thread(self._flush, self._own, pool=self._flusher)
         return outcomes
 
@@ -109,7 +109,7 @@ class HostDatabase(Database):
         while (done := self._attempt(handle, operations)) is None:
             time.sleep(next(pauses))
         outcomes, has_changed = done
-        if has_changed and self._needs_disk(handle, operations):
+        if self._needs_disk(handle, operations, has_changed=has_changed):
             self._flush(handle)
         return outcomes
 
@@ -142,8 +142,13 @@ class HostDatabase(Database):
             self._presence.ring()
         return done
 
-    def _needs_disk(self, handle: Handle, operations: Sequence[Operation[Any]]) -> bool:
-        return handle.log_pages >= CHECKPOINT_PAGES or any(one.needs_flush for one in operations)
+    def _needs_disk(
+        self, handle: Handle, operations: Sequence[Operation[Any]], *, has_changed: bool
+    ) -> bool:
+        # A repeated write may find its rows committed by a process that has not flushed them.
+        return handle.log_pages >= CHECKPOINT_PAGES or any(
+            one.needs_flush and (has_changed or one.writes) for one in operations
+        )
 
     def _flush(self, handle: Handle) -> None:
         """Make all commits durable. After a failure the system may have dropped them, so none may follow."""

@@ -160,7 +160,7 @@ class OnHost(Location):
             if time.monotonic() > deadline:
                 raise UnavailableError(f"a stopped process has locked {self.record}; end it")
             time.sleep(0.005)
-        if (other := _named_by(file)) != own:
+        if (other := _named_by(file)) != own and not self.is_explicit:
             raise self._conflict(other, "stop the processes that use it")
 
     def _conflict(self, other: Path | None, otherwise: str) -> ConfigError:
