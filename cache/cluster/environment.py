@@ -52,6 +52,9 @@ class Environment:
     kept: Callable[[str], dict[str, Any]] | None = None
     """Without folders: return the objects that stand for the files of a store in a `data_dir`."""
 
+    flushed: Callable[[str], dict[str, bytes]] | None = None
+    """Without folders: return the bytes of the flushed files in a `data_dir`, by path."""
+
     pid: Callable[[], int | None] = lambda: None
     """Return the id of this process. A simulated one has none."""
 

@@ -67,6 +67,7 @@ class File:
 
     def __init__(self, connection: apsw.Connection, path: Path | None = None) -> None:
         self.connection, self.path = connection, path
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)  # New values need no new plan.
         found, version = connection.execute("SELECT format, version FROM raft_applied").get
         if found != FORMAT:
             raise StorageMismatchError(f"{path} has format {found}; update cachegrid")
@@ -119,16 +120,20 @@ class Files:
     """The databases of one log. Its methods raise `StorageError` if the disk fails.
 
     Args:
-        place: their folder, or the dict that keeps them in memory.
+        folder: their folder; None keeps them in memory.
+        images: stands for the disk of a simulated node, which gets their bytes at each flush.
+        prefix: begins the names of this log's `images`.
     """
 
-    def __init__(self, place: Path | dict[str, File]) -> None:
+    def __init__(
+        self, folder: Path | None = None, images: dict[str, bytes] | None = None, prefix: str = ""
+    ) -> None:
         self.applied = 0
         """The index up to which the replica has applied its log."""
         self.copied = 0
         """The index up to which copies have brought all changes."""
-        self._folder = place if isinstance(place, Path) else None
-        self._open = {} if isinstance(place, Path) else place
+        self._folder, self._images, self._prefix = folder, images, prefix
+        self._open: dict[str, File] = {}
         self._is_closed = False
         self.versions: Mapping[str, int] = {}
         """The index of the last change of each database up to `applied`."""
@@ -143,6 +148,8 @@ class Files:
                     self._open[name] = _open(paths.pop())
                     for path in paths:
                         _unlink(path)
+        elif name not in self._open and (image := (self._images or {}).get(self._prefix + name)):
+            self._open[name] = File(in_memory(image))
         return self._open.get(name)
 
     def catch_up(
@@ -207,6 +214,8 @@ class Files:
         old = self._open.get(name)
         if isinstance(draft, BytesIO):
             self._open[name] = File(in_memory(draft.getvalue()))
+            if self._images is not None:
+                self._images[self._prefix + name] = draft.getvalue()
         else:
             assert self._folder is not None, "the draft is in it"
             number = max(map(_generation, self._generations(name)), default=0) + 1
@@ -230,7 +239,10 @@ class Files:
 
     async def flush(self) -> None:
         """Make all changes durable."""
-        if paths := [file.path for file in self._open.values() if file.path is not None]:
+        if self._images is not None:
+            for name, file in self._open.items():
+                self._images[self._prefix + name] = file.connection.serialize("main")
+        elif paths := [file.path for file in self._open.values() if file.path is not None]:
             with self.translating():
                 await in_thread(_sync_logs, paths)
 
@@ -256,14 +268,12 @@ class Files:
     def close(self) -> None:
         """Close the files. Idempotent."""
         self._is_closed = True
-        if self._folder is not None:
-            while self._open:
-                with suppress(apsw.Error):  # The log has what a file lacks.
-                    self._open.popitem()[1].connection.close()
+        while self._open:
+            with suppress(apsw.Error):  # The log has what a file lacks.
+                self._open.popitem()[1].connection.close()
 
     def remove(self) -> None:
         """Delete the closed databases, because their log is gone."""
-        self._open.clear()
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
 
@@ -273,10 +283,10 @@ def files_of(
 ) -> Files:
     """Return the databases of a log, and delete what earlier logs and unfinished copies have left."""
     if data_dir is None:
-        return Files({})
+        return Files()
     if not environment.has_folders:
-        kept = {} if environment.kept is None else environment.kept(data_dir)
-        return Files(kept.setdefault(f"jobs/{replica}", {}))
+        images = None if environment.flushed is None else environment.flushed(data_dir)
+        return Files(None, images, f"{replica}/")
     folder = Path(data_dir, "jobs", group, replica.rpartition("/")[2])
     for other in folder.parent.glob("*"):
         if other != folder:

@@ -77,7 +77,7 @@ class HostContext:
     """Wakes a group's maintenance task."""
     on_elected: Callable[[HostedGroup], None]
     """Called when the local replica of a group has become its leader."""
-    make_files: Callable[[GroupId, ReplicaId], Files] = lambda *_: Files({})
+    make_files: Callable[[GroupId, ReplicaId], Files] = lambda *_: Files()
     """Returns the unopened databases of a log."""
     serve: Callable[[HostedGroup, CallDatabase], Awaitable[bytes]] | None = None
     """Returns the response to a request for a database, which the local replica leads."""
@@ -127,7 +127,7 @@ class HostedGroup:
         self.on_given_up: Callable[[], object] = lambda: None
         """Ends this node's session, before a new group can grant its locks again."""
         self.machine: QueryMachine | None = None
-        self.files = Files({})
+        self.files = Files()
         """The databases of the local replica."""
         self._state: AppliedState | None = None
         self._awaiting_leader = TopicWaiters()

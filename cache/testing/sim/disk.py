@@ -75,6 +75,8 @@ class SimDisk:
     """Name of the member whose disk it is."""
     kept: dict[str, Any] = field(default_factory=dict)  # Any: see `Environment.kept`
     """The store of the member. It outlives a process, but not a loss of power."""
+    flushed: dict[str, bytes] = field(default_factory=dict)
+    """The databases of jobs, as they were last flushed."""
     rng: Random = field(init=False)
     _journal: bytearray = field(default_factory=bytearray)
     _synced_bytes: int = 0
@@ -139,6 +141,7 @@ class SimDisk:
     def copy_from(self, original: SimDisk) -> None:
         """Replace the content by a snapshot of another disk."""
         self._journal, self.name_kept = bytearray(original._journal), original.name_kept
+        self.flushed = dict(original.flushed)
         self.recover()
 
     def crash(self, *, power_loss: bool) -> None:

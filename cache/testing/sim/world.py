@@ -91,6 +91,7 @@ class SimProcess:
             storage=self._storage,
             kept_name=self._kept_name,
             kept=lambda data_dir: self._world.disk(self.host, data_dir).kept,
+            flushed=lambda data_dir: self._world.disk(self.host, data_dir).flushed,
         )
 
     def _storage(self, data_dir: str, identity: Identity) -> Storage:

@@ -233,18 +233,19 @@ async def test_the_loss_of_the_leader_interrupts_no_body_elsewhere(cluster, even
     assert ["k/1", "k/2", "k/3"] == steps(events)
 
 
-@on_cluster()
+@on_cluster(consistent=SHORT_LOG)
 async def test_work_survives_a_power_cut_of_all_hosts(cluster, events):
     one, *_ = await cluster.start_all()
-    await one.run(one.code.flow.options(key="k").submit(3))
+    await one.run(one.code.flow.options(key="k").submit(10))
     await executor(cluster, events, "k/2")
-    await one.run(one.code.counter.add(7))
+    for _ in range(17):  # Some of these are only in a flushed file, and some only in the log.
+        await one.run(one.code.counter.add(1))
 
     for worker in cluster.running:
         worker.kill()
     one, *_ = await cluster.start_all()
 
-    assert 7 == await one.run(one.code.counter.add(0))
+    assert 17 == await one.run(one.code.counter.add(0))
     await one.run(one.code.flow.run("k").result())
     assert ["k/1", "k/2", "k/2", "k/3"] == steps(events)
 
@@ -316,8 +317,7 @@ def test_a_voter_whose_database_fails_halts_and_the_work_goes_on(fault, monkeypa
             monkeypatch.setattr(File, "change", fail)
         else:
             victim.kill()
-            kept = cluster.world.disk(victim.process.host, "/data").kept
-            del kept[next(name for name in kept if name.startswith("jobs/"))]
+            cluster.world.disk(victim.process.host, "/data").flushed.clear()
             victim = (await cluster.start_all())[-1]
 
         assert [31, 32] == [await victim.run(victim.code.counter.add(1)) for _ in range(2)]

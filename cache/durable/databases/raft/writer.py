@@ -161,6 +161,9 @@ class Writer:
             self._is_running = False
             for outcomes in taken:
                 outcomes.set_result(IndeterminateError("this member has stopped"))
+            while self._queue:
+                for outcomes in self._take():
+                    outcomes.set_result(ClosedError("this member has stopped"))
 
     def _take(self) -> dict[Outcomes, Batch]:
         taken, count = {}, 0
