@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -20,6 +21,10 @@ R = TypeVar("R")
 
 TIMEOUT: Final = 30.0
 """Seconds for one page."""
+
+LOOKS_MAX: Final = 6
+LOOK_INTERVAL: Final = 0.25
+"""A database may need several looks at a worker before it knows that it has died."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +54,12 @@ class Side:
     async def inspect(self) -> tuple[Status, list[str]]:
         """Return the status, and the workers that are known to have died."""
         status, workers = await self.apply(moving.Inspect())
-        living = await self.database.pulses(workers) if workers else {}
+        living = workers
+        for look in range(LOOKS_MAX):
+            if living:
+                await asyncio.sleep(LOOK_INTERVAL if look else 0)
+                pulses = await self.database.pulses(living)
+                living = [name for name in living if name in pulses]
         return status, [name for name in workers if name not in living]
 
 

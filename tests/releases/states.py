@@ -45,8 +45,17 @@ class States:
                 await asyncio.Event().wait()
             return f"{name} by {code}"
 
-        stuck = app.task(name="stuck")(hang)
         self.queued = app.task(name="queued", concurrency=1)(hang)
+        self._declare_waits(code, step, app.task(name="stuck")(hang))
+        self._declare_parents(code, early, late)
+
+        @app.singleton
+        async def leader() -> None:
+            self.tokens.put_nowait(token())
+            await asyncio.Event().wait()
+
+    def _declare_waits(self, code: str, step: Any, stuck: Any) -> None:
+        app = self.app
 
         @app.task(name="running")
         async def running() -> list[str]:
@@ -84,6 +93,12 @@ class States:
         async def awaiting() -> list[str]:
             return await signalled.run("signalled").result()
 
+        self.first: list[Any] = [sleeping, signalled, changed, failed, awaiting]
+        self.second = [running, cancelled]
+
+    def _declare_parents(self, code: str, early: Any, late: Any) -> None:
+        app = self.app
+
         @app.task(name="child_waits")
         async def child_waits() -> str:
             return await late("late child")
@@ -95,29 +110,15 @@ class States:
         async def child_ended() -> str:
             return await early("early child")
 
-        @app.singleton
-        async def leader() -> None:
-            self.tokens.put_nowait(token())
-            await asyncio.Event().wait()
-
-        self.first = [
-            sleeping,
-            signalled,
-            changed,
-            failed,
-            awaiting,
-            child_waits,
-            child_is_cancelled,
-        ]
+        self.first += [child_waits, child_is_cancelled]
         if code != SECOND:
             self.first.append(app.task(name="child_ended")(child_ended))
-        self.second = [running, cancelled]
 
 
 async def until(check: Callable[[], Awaitable[object] | object]) -> None:
     """Wait until `check` returns something true, which may be awaitable."""
     while not (await found if isinstance(found := check(), Awaitable) else found):  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0)
 
 
 async def reaches(run: Run[Any], word: str) -> None:

@@ -7,15 +7,22 @@ import itertools
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from cache import ConfigError
-from cache.durable import App, KeyConflictError, RunCancelledError
+from cache.codec import encode_value
+from cache.durable import App, AppConfig, KeyConflictError, RunCancelledError
+from cache.durable.data.holding import Load
+from cache.durable.data.queries import ReadRuns
+from cache.durable.data.requests import Once, Send, receipt_of
+from cache.durable.data.rows import StepKind, shard_of
 from cache.durable.databases.host.database import HostDatabase
+from cache.durable.databases.memory import InMemory
 from cache.errors import CorruptStorageError
 from cache.file_locks import lock_file
-from cache.upgrades.jobs import journal
-from cache.upgrades.jobs.records import raise_damage
+from cache.upgrades.jobs import convert, journal
+from cache.upgrades.jobs.records import OldRun, OldStep, raise_damage
 from tests.integration.postgres_server import MISSING, PROGRAMS, postgres_server
 from tests.releases.fixtures import unpack
 from tests.releases.states import CHECKOUT, States, reaches, until
@@ -157,6 +164,42 @@ async def test_a_kill_during_the_removal_of_the_old_files_does_no_harm(
     assert {"1.log"} == journal_files(folder)
 
 
+async def test_a_write_behind_the_end_of_the_journal_does_not_count(
+    tmp_path: Path, url: str, folder: Path
+) -> None:
+    unpack("journal", tmp_path)
+    journal.end(folder)
+
+    late = journal.Entry(writes=[(shard_of("done"), 2**62, {b"rdone": None})])
+    with (folder / "2.log").open("r+b") as log:
+        log.write(journal._frame(log.read()[: journal.MARK_BYTES], msgspec.msgpack.encode(late)))
+
+    await check_work(url)
+
+
+async def test_an_abandoned_step_cancels_its_run_and_a_sent_signal_is_not_sent_again() -> None:
+    def run(name: str, sequence: int, **fields: Any) -> bytes:
+        record = OldRun(name, name, 1, 0, None, True, 1.0, sequence, 0.0, **fields)
+        return msgspec.msgpack.encode(record)
+
+    step = OldStep(StepKind.CALL, "child", 7, run="child", is_abandoned=True)
+    records = {
+        b"rparent": run("parent", 1),
+        b"rchild": run("child", 2, call_id="parent/1"),
+        b"sparent\x001": msgspec.msgpack.encode(step),
+        b"cparent\x00sent": msgspec.msgpack.encode([0, encode_value(True), 0.0, True]),
+    }
+    database = await InMemory().open(AppConfig(), is_worker=False)
+
+    await convert.take_over(database, [records], 1)
+
+    again = Once(receipt_of("parent", "sent"), 0.0, Send("parent", "go", b"", 1000))
+    assert [True] == await database.apply([again], 1)
+    found, history = await database.apply([ReadRuns(["parent", "child"]), Load(1)], 1)
+    assert {"parent": "waiting", "child": "cancelled"} == {one.id: one.state for one in found.runs}
+    assert ("", []) == (history.steps["1"].run, history.mail)
+
+
 async def test_processes_that_start_together_all_find_the_work(tmp_path: Path, url: str) -> None:
     unpack("journal", tmp_path)
 
@@ -231,14 +274,14 @@ async def test_a_damaged_journal_is_refused_until_it_is_salvaged(
 async def test_postgresql_refuses_beside_an_older_worker_and_then_keeps_it_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    psycopg, msgpack = pytest.importorskip("psycopg"), pytest.importorskip("msgpack")
+    psycopg = pytest.importorskip("psycopg")
     unpack("postgres", tmp_path)
 
     with postgres_server() as server:
         with psycopg.connect(server.url) as connection:
             connection.execute((tmp_path / "database.sql").read_text("utf-8"))
         with psycopg.connect(server.url, autocommit=True) as old:
-            heartbeat = msgpack.packb([None, old.info.backend_pid, 0.0, 0])
+            heartbeat = msgspec.msgpack.encode([None, old.info.backend_pid, 0.0, 0])
             old.execute(
                 "INSERT INTO cachegrid_members VALUES ('app', 'old', %s, 'infinity')", [heartbeat]
             )

@@ -336,7 +336,10 @@ def _require_empty(tables: Tables, source: str) -> None:
 def _remove_workers(tables: Tables, dead: list[str], what: str) -> None:
     workers = tables.workers()
     if living := [name for name in workers if name not in dead]:
-        raise ConfigError(f"{what} has running workers ({', '.join(living[:5])}); stop them first")
+        raise ConfigError(
+            f"{what} has running workers ({', '.join(living[:5])}); stop them first. If their host is gone,"
+            " another worker removes them after session_ttl"
+        )
     for name in workers:
         Remove(name).apply(tables)
     tables.write("DELETE FROM jobs_turns WHERE token > 0")

@@ -137,7 +137,16 @@ class _Rows:
     def tables(self) -> dict[str, Iterable[tuple[Any, ...]]]:
         old, token = self._old, self._token
         schedules = [
-            ScheduleRecord(name, name, *astuple(one)[:5], is_declared=one.is_declared)
+            ScheduleRecord(
+                name,
+                name,
+                one.when,
+                one.zone,
+                one.last,
+                one.run,
+                one.missed,
+                is_declared=one.is_declared,
+            )
             for name, one in old.schedules.items()
         ]
         return {

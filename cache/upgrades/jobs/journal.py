@@ -108,7 +108,7 @@ class Journal:
         return False
 
     def _apply(self, entry: Entry) -> None:
-        """Of two claims that saw the same token, the first wins. An outdated token voids all writes."""
+        """Apply an entry. The first claim that saw a token wins, and an outdated token voids all writes."""
         for shard, seen, (token, _) in entry.claims:
             if seen >= self.tokens.get(shard, 0):
                 self.tokens[shard] = token

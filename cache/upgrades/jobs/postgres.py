@@ -10,7 +10,7 @@ The migration is under way while an application has the row of shard -1, which k
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from hashlib import sha256
 from typing import Any, Final
@@ -18,16 +18,17 @@ from typing import Any, Final
 import msgspec
 import psycopg
 
-from cache.cluster.discovery.etcd import EtcdPeers
-from cache.cluster.discovery.etcd_folder import EtcdFolder
 from cache.durable.data.rows import SHARD_COUNT
 from cache.durable.databases.base import Database
 from cache.durable.databases.postgres.connection import Connection, failure
-from cache.errors import ConfigError, StorageFailedError
+from cache.errors import ConfigError
 from cache.threads import in_thread
 from cache.upgrades.jobs import convert
 
 # Any: the values of columns, in this whole module.
+
+ReadFolder = Callable[[str], Awaitable[list[bytes]]]
+"""Returns the values in a folder of etcd."""
 
 TIMEOUT: Final = 120.0
 """Seconds for one statement. It may wait for another process that reads all records."""
@@ -57,7 +58,7 @@ _REMOVE: Final = (
 )
 
 
-async def take_over(database: Database, url: str, name: str, etcd: EtcdPeers | None) -> None:
+async def take_over(database: Database, url: str, name: str, etcd: ReadFolder | None) -> None:
     """Import the old rows of an application if it has any, and delete them. The old tables must exist.
 
     Raises:
@@ -81,17 +82,13 @@ async def take_over(database: Database, url: str, name: str, etcd: EtcdPeers | N
         await in_thread(_run, url, name, _LOCK, *_REMOVE)
 
 
-async def _heartbeats_in(etcd: EtcdPeers | None, name: str, own: str) -> list[bytes]:
+async def _heartbeats_in(etcd: ReadFolder | None, name: str, own: str) -> list[bytes]:
     if etcd is None:
         raise ConfigError(
             f"the keeper of {name!r} was etcd, which shows if workers of cachegrid 0.1 are running; pass the"
             " same keeper= at the first start of this release"
         )
-    try:
-        async with etcd.gateway().session() as ask:
-            return list((await EtcdFolder(etcd.prefix, f"work/{name}-{own}", 1).read(ask)).values())
-    except OSError as error:
-        raise StorageFailedError(f"etcd: {error}") from error
+    return await etcd(f"work/{name}-{own}")
 
 
 def _refuse_older_processes(name: str, heartbeats: list[bytes], backends: list[Any]) -> None:

@@ -149,3 +149,5 @@ class Records:
                 self.schedules[name] = decode(value, type=OldSchedule)
             case b"o":
                 self.singletons[name] = decode(value, type=OldSingleton)
+            case _:
+                pass

@@ -296,19 +296,18 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_the_command_moves_the_run_of_a_killed_worker(host: Callable[[str], str]) -> None:
-    assert 9 == subprocess.run([sys.executable, "-c", WORKER, host("a")], check=False).returncode
-    command = [
-        sys.executable,
-        "-m",
-        "cache",
-        "runs",
-        "move",
-        "--from",
-        host("a"),
-        "--to",
-        host("b"),
-    ]
+@pytest.mark.parametrize("kind", ["host", "postgres"])
+def test_the_command_moves_the_run_of_a_killed_worker(
+    kind: str, host: Callable[[str], str], request: pytest.FixtureRequest
+) -> None:
+    source = host("a")
+    if kind == "postgres":
+        source = request.getfixturevalue("postgres")
+        with pytest.importorskip("psycopg").connect(source, autocommit=True) as connection:
+            connection.execute("CREATE DATABASE killed")
+        source = f"{source.rpartition('/')[0]}/killed"
+    assert 9 == subprocess.run([sys.executable, "-c", WORKER, source], check=False).returncode
+    command = [sys.executable, "-m", "cache", "runs", "move", "--from", source, "--to", host("b")]
 
     assert "moved runs: 1, entities: 0, schedules: 0\n" == subprocess.check_output(
         command, text=True

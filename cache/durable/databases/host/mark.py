@@ -56,8 +56,8 @@ class Mark:
 
 def count_flush(connection: apsw.Connection) -> int:
     """Raise the counter, in a transaction of its own."""
-    ((count,),) = connection.execute(
+    count: int = connection.execute(
         "INSERT INTO jobs_numbers VALUES ('flushes', 1)"
         " ON CONFLICT (name) DO UPDATE SET value = value + 1 RETURNING value"
-    ).fetchall()
-    return int(count)
+    ).get
+    return count

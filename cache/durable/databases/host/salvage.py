@@ -94,7 +94,8 @@ def _rebuild(kept: Path, scratch: Path, mark: Mark) -> list[str]:
             if mark.is_ahead_of(old):
                 lost.append("the latest changes, because the write-ahead log is damaged or missing")
         with new:
-            return lost + _copy(old, new)
+            lost += _copy(old, new)
+    return lost
 
 
 def _is_whole(path: Path) -> bool:

@@ -44,3 +44,12 @@ class Leases:
             if post is not None:
                 with suppress(OSError):  # It expires.
                     await self._folder.withdraw(post)
+
+
+async def read_folder(settings: EtcdPeers, folder: str) -> list[bytes]:
+    """Return the values in a folder of etcd."""
+    try:
+        async with settings.gateway().session() as post:
+            return list((await EtcdFolder(settings.prefix, folder, LEASE).read(post)).values())
+    except OSError as error:
+        raise UnavailableError(f"etcd: {error}") from error

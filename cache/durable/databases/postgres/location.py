@@ -8,6 +8,7 @@ import secrets
 import socket
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import psycopg
@@ -19,6 +20,7 @@ from cache.durable.databases.base import Database, Location
 from cache.durable.databases.postgres.connection import Connection, describe, failure
 from cache.durable.databases.postgres.database import PostgresDatabase
 from cache.durable.databases.postgres.layout import Layout, has_old_tables, open_layout
+from cache.durable.databases.postgres.leases import read_folder
 from cache.durable.databases.postgres.session import Target
 from cache.durable.databases.postgres.watch import require_keeper
 from cache.errors import ConfigError
@@ -70,7 +72,8 @@ class InPostgres(Location):
             if is_old:
                 from cache.upgrades.jobs.postgres import take_over  # noqa: PLC0415  # seldom needed
 
-                await take_over(database, self.url, self.name, self.etcd)
+                etcd = None if self.etcd is None else partial(read_folder, self.etcd)
+                await take_over(database, self.url, self.name, etcd)
         except BaseException:
             await database.close()
             raise
