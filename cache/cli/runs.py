@@ -71,6 +71,8 @@ def load_app(_: object, __: object, name: str) -> App:
     previous = IS_INSPECTED.set(True)
     try:
         app = getattr(importlib.import_module(module), attribute or "app", None)
+    except ConfigError as error:  # It names its own remedy.
+        fail(f"cannot import {module}: {error}", USAGE)
     except (ImportError, ValueError) as error:
         remedy = f"run this in the application's folder, or write {url}"
         fail(f"cannot import {module}: {error}; {remedy}", USAGE)

@@ -278,7 +278,7 @@ async def test_no_run_counts_as_running_while_no_worker_lives(tmp_path: Path) ->
 
 
 async def test_the_command_serves_the_readings_of_tasks_without_a_cluster(tmp_path: Path) -> None:
-    app = App(f"cluster://siblings/shop?data_dir={tmp_path}")
+    app = App(f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}")
     order = declare(app, [True])
     nobody = Mock(metrics=AsyncMock(side_effect=UnavailableError))
     async with AsyncExitStack() as stack:
