@@ -170,6 +170,7 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
     "cache.features.drivers": "`Tasks` owns the tasks of a backend, which has no single loop",
     "cache.ports.roles": "the roles' thread waits for its tasks, and any thread may cancel them",
     "cache.cluster.consistent.host_log": "one task closes the scope, because no member does",
+    "cache.durable.databases.postgres.watch": "a call outlives its cancelled caller; close() waits",
     "cache.flights": "a load outlives the caller that started it; close() ends them all",
     "cache.decorator.tasks": "a reload outlives the caller that got the stale value; close() ends all",
     "cache.testing.sim.world": "tasks of simulated processes are ended by the world",

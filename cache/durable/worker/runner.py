@@ -9,6 +9,8 @@ from contextvars import Context
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from cache.cluster.scope import Scope
 from cache.durable.catalog import Catalog, backoff
 from cache.durable.client import Client
@@ -17,7 +19,7 @@ from cache.durable.data.claims import Room
 from cache.durable.data.look import News
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import Offer, Reported, Row, Why, begins_cleanup
-from cache.durable.errors import UsageError
+from cache.durable.errors import FencedError, UsageError
 from cache.durable.values import Failure
 from cache.durable.worker.branch import execute
 from cache.durable.worker.execution import (
@@ -30,6 +32,7 @@ from cache.durable.worker.execution import (
     Restarted,
 )
 from cache.durable.worker.threads import StartThread, Threads
+from cache.errors import ClosedError
 from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -212,7 +215,14 @@ class Runner:
         self._vacate(execution, has_ended=True)
         if outcome is not None:
             self.ended_count += 1
-            execution.send(self._ending(execution, outcome))
+            sent = execution.send(self._ending(execution, outcome))
+            sent.add_done_callback(partial(self._on_stored, execution))
+
+    def _on_stored(self, execution: Execution, sent: asyncio.Future[None]) -> None:
+        """Fail a run whose ending the database cannot take, or it would stay here for good."""
+        error = sent.exception()
+        if isinstance(error, Exception) and not isinstance(error, FencedError | ClosedError):
+            self.client.insist(self._ending(execution, replace(Failure.of(error), is_final=True)))
 
     def _ending(
         self, execution: Execution, outcome: bytes | Failure | Changed | Restarted | Evicted
