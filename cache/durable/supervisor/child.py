@@ -14,6 +14,10 @@ from cache.durable.supervisor.loading import load
 from cache.durable.supervisor.messages import Leaving, Settings
 from cache.durable.supervisor.monitor import Monitor
 from cache.durable.sync import SyncApp
+from cache.errors import CacheError
+from cache.logs import GuardedLogger
+
+logger = GuardedLogger(__name__)
 
 
 def main(encoded_settings: str, link: int, lifeline: int) -> None:
@@ -25,7 +29,12 @@ def main(encoded_settings: str, link: int, lifeline: int) -> None:
     app = load(settings)
     app._monitor, app._start_thread = monitor, monitor.start_thread
     stops = _catch_stops()
-    with SyncApp(app):
+    try:
+        (jobs := SyncApp(app)).start()
+    except CacheError as error:
+        sys.exit(f"cache: {error}")
+    logger.info("durable.process_started")
+    with jobs:
         while os.read(stops, 1)[0] not in (signal.SIGTERM, signal.SIGINT):
             pass
         monitor.send(Leaving())

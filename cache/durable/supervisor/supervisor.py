@@ -12,6 +12,7 @@ import signal
 import threading
 import time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import closing, suppress
 from random import Random
 from typing import Final, TypeVar
 
@@ -69,7 +70,7 @@ def supervise(settings: Settings) -> int:
     """Run the workers until a signal; return the exit code. Only the main thread may call this.
 
     Raises:
-        CacheError: the app cannot be found, or its database cannot be opened.
+        ConfigError: the app cannot be found, or keeps its runs in memory.
     """
     app = load(settings)
     if isinstance(app._session.location, InMemory):
@@ -77,7 +78,7 @@ def supervise(settings: Settings) -> int:
             "local:// keeps its runs in one process, where no worker can reach them; write"
             " cluster://siblings/APP or postgresql://…"
         )
-    with SyncApp(app, worker=False) as jobs:
+    with closing(SyncApp(app, worker=False)) as jobs:
         return Supervisor(jobs, settings).run()
 
 
@@ -98,7 +99,8 @@ class Supervisor:
             signal.signal(number, self._count_signal)
         count, threads = self._settings.processes, self._settings.threads
         logger.info("durable.supervisor_started processes=%d threads=%d", count, threads)
-        with ThreadPoolExecutor(count, "cache.supervisor") as pool:
+        with ThreadPoolExecutor(count + 1, "cache.supervisor") as pool:
+            pool.submit(self._connect)
             slots: list[Future[bool]] = [pool.submit(self._keep_one) for _ in range(count)]
             while not self._signals and not wait(slots, TICK).done:
                 pass
@@ -111,6 +113,14 @@ class Supervisor:
         if not all(slot.result() for slot in slots):
             return 1
         return 130 if self._signals > 1 else 0
+
+    def _connect(self) -> None:
+        """Open the database after a child has. On a cluster, only a worker starts the member of its host."""
+        while not self._stopping.wait(TICK):
+            if self._has_started:
+                with suppress(CacheError):  # The first call tries again.
+                    self._jobs.start()
+                return
 
     def _count_signal(self, *_: object) -> None:
         self._signals += 1

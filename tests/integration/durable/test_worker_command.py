@@ -26,6 +26,7 @@ jobs = declare({url!r}).jobs
 app = jobs.app
 jobs.start()
 """
+ON_A_FILE = "from cache.durable import App; app = App({url!r}.replace('&', '/shop.py&'))"
 
 
 @pytest.fixture
@@ -42,8 +43,8 @@ def url(tmp_path, request):
 def shop(tmp_path, url):
     (tmp_path / "shop.py").write_text(MODULE.format(url=url))
     shop = declare(url)
-    with shop.jobs:
-        yield shop
+    yield shop
+    shop.jobs.close()
 
 
 @pytest.fixture
@@ -158,8 +159,9 @@ def test_a_step_beyond_its_timeout_follows_its_own_retries(shop, start, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["postgresql", "raft"], indirect=True)
-def test_a_kill_is_recorded_in_a_shared_store(shop, start):
+def test_a_kill_is_recorded_in_a_shared_store(shop, start, tmp_path):
     start("--processes=2")
+    until(lambda: "process_started" in (tmp_path / "log").read_text())
 
     run = shop.jobs.submit(shop.workflow, "holds_the_gil")
 
@@ -206,10 +208,20 @@ def test_a_process_that_leaks_is_replaced_between_tasks(shop, start):
         ("app = 1", ["shop"], 2, "shop:app is no App or SyncApp"),
         ("import absent", ["shop"], 1, "No module named 'absent'"),
         ("from cache.durable import App; app = App('local://')", ["shop"], 2, "in one process"),
+        (ON_A_FILE, ["shop", "--processes=1"], 1, "shop.py/shop"),
         ("", ["shop", "--memory-max=512"], 2, "such as 512MiB"),
         (MODULE, ["shop", "--processes=1", "--memory-max=1MiB"], 1, "beyond --memory-max=1MiB"),
     ],
-    ids=["no module", "a path", "no app", "faulty", "local", "no unit", "too little memory"],
+    ids=[
+        "no module",
+        "a path",
+        "no app",
+        "faulty",
+        "local",
+        "bad folder",
+        "no unit",
+        "too little memory",
+    ],
 )
 def test_a_worker_that_cannot_start_exits_with_the_cause(
     start, tmp_path, url, module, arguments, code, text
