@@ -49,6 +49,9 @@ class _Replayer:
     async def resume(self, execution: Execution) -> None:
         raise AssertionError("a replay never parks")
 
+    def note_soon(self) -> None:
+        pass
+
     def conclude(self, execution: Execution, outcome: Outcome) -> None:
         self.outcome = outcome
 

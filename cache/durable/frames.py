@@ -22,9 +22,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Reporter(Protocol):
-    """Takes the progress of a run, from any thread."""
+    """The execution of a run, as any of its threads may use it."""
 
-    progress: Reported | None
+    def report(self, progress: Reported) -> None:
+        """Let the run show this progress."""
+        ...
 
 
 @dataclass(slots=True)

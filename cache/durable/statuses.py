@@ -162,6 +162,8 @@ def _why(run: Row, page: Page) -> Why:
     known = [terms for offer in page.workers.values() if (terms := offer.terms(lane))]
     if page.workers and not known:
         return Why.CODE
+    if (run.details.until or math.inf) > page.now and run.details.why is not Why.QUEUE:
+        return run.details.why
     return Why.WORKER if lane.on or any(terms.on for terms in known) else Why.QUEUE
 
 

@@ -90,7 +90,7 @@ def progress(done: float, total: float | None = None, text: str = "") -> None:
         require(isinstance(value, Real) and math.isfinite(value), name, value, "must be a number")
     if (frame := CURRENT.get()) is not None and frame.reporter is not None:
         whole = None if total is None else float(total)
-        frame.reporter.progress = Reported(float(done), whole, message_of(Exception(text)))
+        frame.reporter.report(Reported(float(done), whole, message_of(Exception(text))))
 
 
 async def sleep(duration: Duration | datetime) -> None:

@@ -287,7 +287,8 @@ class Evict(Held[None], frozen=True):
     def apply(self, tables: Tables) -> None:
         """See `Operation.apply`."""
         run = self.run(tables)
-        has_news = run.mail > self.seen
+        if has_news := run.mail > self.seen:
+            run.details.why = Why.QUEUE
         run.worker, run.activity, run.due = (
             None,
             Activity.NONE,
@@ -380,6 +381,10 @@ def give_back(tables: Tables, run: Row) -> None:
     """Return a run to the front of its lane, so that another worker replays it at once."""
     if run.details.is_cancelled and not run.details.has_steps:
         transitions.end(tables, run, RunState.CANCELLED)
-    else:
-        transitions.release(run, run.submitted)
-        tables.put(run)
+        return
+    wait = run.details.why, run.details.until, run.details.signals
+    is_waiting = run.activity == Activity.NONE and run.seen == run.mail
+    transitions.release(run, run.submitted)
+    if is_waiting:  # The replay will only reach the same wait.
+        run.details.why, run.details.until, run.details.signals = wait
+    tables.put(run)

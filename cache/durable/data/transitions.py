@@ -61,6 +61,7 @@ def post(tables: Tables, run: Row, name: str, value: bytes) -> None:
     )
     is_awaited = name.startswith(ENDING) or name in run.details.signals
     if is_awaited and run.worker is None and run.ended is None:
+        run.details.why = Why.QUEUE
         run.due = tables.now if run.due is None else min(run.due, tables.now)
 
 

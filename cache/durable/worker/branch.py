@@ -244,6 +244,7 @@ class Branch(Frame):
         await execution.resume()
         await self._keep_previous_failure()
         step, execution.step = Step(execution, place, record), record.name
+        execution.host.note_soon()
         if has_waited or execution.mode is Mode.CLEANUP:
             # See `_has_waited`. The replay of a clean-up also needs this record: it must find the
             # cancellation, and must detect it if it cleans up in another way.

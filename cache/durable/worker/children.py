@@ -64,7 +64,7 @@ async def map_calls(make: MakeSubmit, calls: Sequence[bytes], step: Step) -> byt
     step.save()
     with _abandoning(step):
         while left or open_names:
-            execution.progress = Reported(len(names) - len(left) - len(open_names), len(names))
+            execution.report(Reported(len(names) - len(left) - len(open_names), len(names)))
             if left and len(open_names) + MAP_PAGE <= MAP_WINDOW:
                 page: dict[str, Submit | str] = {
                     names[n]: make(calls[n], f"{step.place}/{n}")
@@ -76,7 +76,7 @@ async def map_calls(make: MakeSubmit, calls: Sequence[bytes], step: Step) -> byt
                 await execution.wait_for_mail(Wait(Why.RUN), None)
             open_names = {name for name in open_names if not mail.has(name)}
     execution.check()
-    execution.progress = Reported(len(names), len(names))
+    execution.report(Reported(len(names), len(names)))
     outcomes = [_outcome(_ENDINGS.decode(mail.oldest(name).value)) for name in names]
     failed = [n for n, outcome in enumerate(outcomes) if isinstance(outcome, Failure)]
     for number in failed:

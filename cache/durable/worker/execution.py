@@ -116,6 +116,10 @@ class Host(Protocol):
         """Wait for a place in the run's queue, and record that it executes."""
         ...
 
+    def note_soon(self) -> None:
+        """Store the progress and the current step of the executions soon. Any thread may call this."""
+        ...
+
     def conclude(self, execution: Execution, outcome: Outcome) -> None:
         """Record the end of an execution. Its task may run on, if it swallows its cancellation."""
         ...
@@ -197,6 +201,11 @@ class Execution:
             if self._task is not None:
                 self._task.cancel()
             self.host.conclude(self, outcome)
+
+    def report(self, progress: Reported) -> None:
+        """See `Reporter.report`."""
+        self.progress = progress
+        self.host.note_soon()
 
     def check(self) -> None:
         """Raise `CancelledError` if this execution must not continue."""

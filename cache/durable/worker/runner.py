@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Final
@@ -71,7 +72,7 @@ class Runner:
         """The news for those whose records are still being read."""
         self._lines: defaultdict[str | None, asyncio.Lock] = defaultdict(asyncio.Lock)
         """Lets one run of each queue at a time request a place, when its wait has ended."""
-        self._timer: asyncio.TimerHandle | None = None
+        self._is_note_due = False
 
     def room(self) -> Room:
         """Return the runs that could start now."""
@@ -140,8 +141,6 @@ class Runner:
         if execution not in self.active and not execution.has_ended:
             self.active[execution] = execution.progress, ""
             self._room.take(execution.lane, self._offer.tasks[execution.run.task])
-            if self._timer is None and self.client.database.pulse_interval is not None:
-                self._timer = self.client.loop.call_later(NOTE_INTERVAL, self._note_all)
 
     def _vacate(self, execution: Execution, *, has_ended: bool) -> None:
         if execution in self.active:
@@ -151,12 +150,17 @@ class Runner:
             self._room.take(execution.lane, self._offer.tasks[execution.run.task], -1)
             self._on_room()
 
+    def note_soon(self) -> None:
+        """See `Host.note_soon`."""
+        if not self._is_note_due:
+            self._is_note_due, loop = True, self.client.loop
+            with suppress(RuntimeError):  # A thread has outlived the loop.
+                loop.call_soon_threadsafe(loop.call_later, NOTE_INTERVAL, self._note_all)
+
     def _note_all(self) -> None:
+        self._is_note_due = False
         for execution in self.active:
             self.note(execution)
-        self._timer = (
-            self.client.loop.call_later(NOTE_INTERVAL, self._note_all) if self.active else None
-        )
 
     def note(self, execution: Execution) -> None:
         """Store the progress and the current step of a run that has a slot, if they have changed."""

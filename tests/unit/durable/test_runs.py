@@ -90,6 +90,8 @@ def test_the_latest_progress_of_a_run_can_be_read():
 
     @app.task
     async def export() -> None:
+        progress(0, 3)
+        await wait(2)
         progress(1, 3)
         await signal("go")
         await convert.step()
@@ -97,7 +99,12 @@ def test_the_latest_progress_of_a_run_can_be_read():
     async def scenario():
         run = await export.submit()
         await wait(1)
+        assert Progress(0, 3, "") == (await run.status()).progress
+        await app.close()
+        await app.start(worker=False)
         waiting = await run.status()
+        assert ("signal", ("go",)) == (waiting.why, waiting.signals)
+        await deploy(app, app)
         await run.send("go")
         await run.result()
         return waiting.progress, waiting.step, (await run.status()).progress
