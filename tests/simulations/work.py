@@ -340,6 +340,8 @@ class ClusterCampaign(Campaign):
 
     async def judge(self):
         await asyncio.sleep(5)  # A member that has just started may not have met the others.
+        for worker in self.host.running[:1]:  # Only its successor is sure to fit every selection.
+            worker.kill()
         return (await self.host.start_all())[0]
 
     async def start(self):
