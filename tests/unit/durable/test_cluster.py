@@ -15,6 +15,7 @@ from cache.durable import App, AppConfig, Entity, call_id, signal, token
 from cache.durable.data.requests import Cancel
 from cache.durable.databases.raft import messages
 from cache.errors import IndeterminateError, NoQuorumError, OverloadedError, RemoteProtocolError
+from tests.simulations.work import run_seed
 from tests.unit.durable.clusters import simulate_cluster
 from tests.unit.durable.worlds import wait
 
@@ -413,6 +414,10 @@ async def test_malformed_requests_are_refused(cluster, events):
             await one.run(database._call(data, 5))
 
     assert 1 == await one.run(one.code.counter.add(1))
+
+
+def test_the_ledger_is_clean_after_random_faults():
+    run_seed(1, on_cluster=True)
 
 
 def test_every_operation_and_its_result_can_be_decoded():
