@@ -32,7 +32,7 @@ PAGES: Final = tuple(
     for path in sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 )
 FRAGMENT: Final = 'python title="fragment"'
-LANGUAGES: Final = ("", "python", FRAGMENT, "sh", "toml", "yaml", "text")
+LANGUAGES: Final = ("", "python", FRAGMENT, "sh", "sql", "toml", "yaml", "text")
 BLOCK: Final = re.compile(r"^```([^\n]*)\n(.*?)^```$|^## ([^\n]*)$", re.MULTILINE | re.DOTALL)
 
 Names = dict[str, Any]  # Any: whatever an example defines

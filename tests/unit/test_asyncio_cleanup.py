@@ -7,9 +7,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
+from cache.durable.owner.stacks import time_left
 
 from cache.asyncio_cleanup import shielded, time_limit, time_limit_at
-from cache.durable.owner.stacks import time_left
 
 
 async def test_a_failure_that_another_caller_gets_is_not_logged(
