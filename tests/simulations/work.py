@@ -26,6 +26,7 @@ from cache.durable import (
     Workers,
     call_id,
     gather,
+    now,
     signal,
     sleep,
     token,
@@ -155,6 +156,21 @@ class Shop:
             await (await effect.submit()).result()
             return await signal("go", str)
 
+        @app.cron("* * * * * *")
+        async def second(tick: Tick) -> None:
+            if tick.missed != ledger.ticks.setdefault(tick.at.timestamp(), tick.missed):
+                ledger.faults.append("a tick has two runs")
+
+        @app.singleton
+        async def leader() -> None:
+            ledger.singletons[token()].add(process)
+            await asyncio.Event().wait()
+
+        self.order, self.batch, self.lists = order, self._declare_batch(), lists
+
+    def _declare_batch(self):
+        app, ledger, rng = self.app, self.ledger, self.ledger.rng
+
         @app.task(retries=20, backoff=0.02)
         async def undo(name: str) -> None:
             if rng.random() < 0.4:
@@ -167,26 +183,17 @@ class Shop:
 
         @app.task(retries=0)
         async def batch(name: str, calls: list[tuple[str, int, int, float]]) -> None:
-            await effect()
+            await now()
             ledger.begun.add(name)
             try:
-                await fan_out(calls)
+                with suppress(KeyError, TimeoutError):
+                    await fan_out(calls)
                 await signal("never")
-            except (Exception, asyncio.CancelledError):
+            except asyncio.CancelledError:
                 await undo(name)
                 raise
 
-        @app.cron("* * * * * *")
-        async def second(tick: Tick) -> None:
-            if tick.missed != ledger.ticks.setdefault(tick.at.timestamp(), tick.missed):
-                ledger.faults.append("a tick has two runs")
-
-        @app.singleton
-        async def leader() -> None:
-            ledger.singletons[token()].add(process)
-            await asyncio.Event().wait()
-
-        self.order, self.batch, self.lists = order, batch, lists
+        return batch
 
     def placed(self, name, selection, priority):
         return self.tasks[name].options(on=SELECTIONS[selection], priority=priority)

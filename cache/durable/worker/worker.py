@@ -163,6 +163,9 @@ class Worker:
             found = await client.insist(
                 Look(client.name, room, self._peers.silent(), now >= greedy_at)
             )
+            # Earlier news may be lost, and mail must not pass it. `Reconcile` has all sent again.
+            if client.doubts != doubts:
+                found.news = []
             await self._take(found)
             if is_last:
                 self._has_left.set()

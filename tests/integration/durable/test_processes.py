@@ -82,7 +82,7 @@ if sys.argv[2] == "term":
 def test_a_blocking_process_finishes_its_tasks_at_exit(
     tmp_path: Path, how: str, code: int, printed: str
 ) -> None:
-    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    url = f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}"
     command = [sys.executable, "-W", "ignore:This process", "-c", BLOCKING, url, how]
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -97,7 +97,7 @@ from cache import SyncCache
 from cache.durable import App, SyncApp
 
 folder, how = sys.argv[1:]
-app = App(f"cluster://siblings/shop?data_dir={folder}")
+app = App(f"cluster://siblings/shop?data_dir={folder}&directory={folder}")
 jobs = SyncApp(app)
 started, ready, leaving = (threading.Event() for _ in range(3))
 used, unused = (SyncCache.open(f"cluster://siblings/{name}?directory={folder}") for name in "ab")
@@ -168,7 +168,7 @@ print(jobs.submit(compute).result(timeout=60))
 
 def test_the_process_pool_of_a_task_is_neither_in_its_run_nor_a_worker(tmp_path: Path) -> None:
     """A pool outlives the run that forked it. Its children may be daemons, and end with the pool."""
-    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    url = f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}"
     command = [sys.executable, "-W", "ignore:This process", "-c", POOLED, url]
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -203,7 +203,11 @@ if __name__ == "__main__":
 def test_a_spawned_process_becomes_a_worker_unless_it_belongs_to_a_pool(tmp_path: Path) -> None:
     """uvicorn starts its workers like the last process."""
     (script := tmp_path / "spawned.py").write_text(SPAWNED)
-    command = [sys.executable, str(script), f"cluster://siblings/shop?data_dir={tmp_path}"]
+    command = [
+        sys.executable,
+        str(script),
+        f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}",
+    ]
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
@@ -253,7 +257,7 @@ def test_the_app_runs_on_while_a_thread_outlives_the_main_thread() -> None:
 
 
 def test_the_commands_inspect_and_steer_runs_without_a_worker(tmp_path: Path) -> None:
-    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    url = f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}"
     app, errors = App(url), [KeyError("gone")]
 
     @app.task(retries=0)
@@ -312,7 +316,7 @@ def test_an_app_that_cannot_be_loaded_is_answered_with_a_remedy(
 
 
 def test_the_error_of_a_run_cannot_steer_the_terminal(tmp_path: Path) -> None:
-    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    url = f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}"
     app = App(url)
 
     @app.task(retries=0)
@@ -356,7 +360,7 @@ SyncCache.open("cluster://127.0.0.1:0/shop?data_dir=wsgi.py").start()
 def test_a_command_executes_nothing_although_its_module_starts_the_app(
     tmp_path: Path, words: str, more: str, printed: str
 ) -> None:
-    url = f"cluster://siblings/shop?data_dir={tmp_path}"
+    url = f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}"
     app = App(url)
     job = app.task(lambda: None, name="job")
     with SyncApp(app, worker=False) as jobs:

@@ -1,6 +1,5 @@
 """A simulated host: processes with their own copies of the code, which share one database in memory."""
 
-import asyncio
 from contextlib import closing
 
 import apsw
@@ -9,6 +8,7 @@ from cache.durable.databases.base import Database, Location
 from cache.durable.databases.sqlite import create_tables, transact
 from cache.errors import IndeterminateError, StorageFullError, UnavailableError
 from cache.testing.sim.world import World
+from tests.unit.durable.worlds import wait
 
 
 class Worker(Location):
@@ -88,7 +88,7 @@ class Host:
         began_at = self.world.now
         while not condition():
             assert self.world.now < began_at + limit, "the condition did not come true"
-            await asyncio.sleep(0.02)
+            await wait(0.02)
         return self.world.now - began_at
 
     def commit(self, operations, wall):
@@ -125,7 +125,7 @@ class _Database(Database):
         is_lost = self.rng.random() < self.worker.loss
         if not (is_lost and self.rng.random() < 0.5):
             outcomes, has_changed = self.host.commit(operations, self.clock.wall)
-            await asyncio.sleep(self.rng.uniform(0.0001, 0.002))
+            await wait(self.rng.uniform(0.0001, 0.002))
             if has_changed and any(one.wakes for one in operations):
                 for one in self.host.databases:
                     if one.on_change and one.is_alive and not one.worker.is_cut:
@@ -135,7 +135,7 @@ class _Database(Database):
         return outcomes
 
     async def _travel(self):
-        await asyncio.sleep(self.rng.uniform(0.0001, 0.002))
+        await wait(self.rng.uniform(0.0001, 0.002))
         if self.worker.is_cut:
             raise UnavailableError("the database is out of reach")
 

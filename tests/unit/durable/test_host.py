@@ -70,8 +70,12 @@ class Code:
         async def visit() -> int:
             return await self.tally.add(1, 2)
 
+        @app.task
+        async def listen(count: int) -> list[int]:
+            return [await signal("go", int) for _ in range(count)]
+
         self.step, self.flow, self.spread = step, flow, spread
-        self.waiter, self.visit = waiter, visit
+        self.waiter, self.visit, self.listen = waiter, visit, listen
 
 
 def on_host(options=(), **settings):
@@ -283,6 +287,17 @@ async def test_a_call_whose_reply_is_lost_takes_effect_once(host, caller, calls)
         await results(caller, await submit(caller, caller.code.flow, 0, count=1))
 
     assert 60 == len(calls)
+
+
+@on_host()
+async def test_a_worker_that_loses_replies_gets_each_signal_in_order(host, caller, calls):
+    (await host.start()).loss = 0.4
+    run = await caller.run(caller.code.listen.submit(100))
+
+    for number in range(100):
+        await caller.run(run.send("go", number))
+
+    assert list(range(100)) == await caller.run(asyncio.wait_for(run.result(), 60))
 
 
 @on_host()
