@@ -4,6 +4,7 @@ A key is one type byte (`s` text, `b` bytes, `i` integer) followed by its canoni
 followed by raw bytes, 1 followed by MessagePack, 3 followed by a serializer's output (see `cache.values`), or
 4 followed by MessagePack with extension types (see `cache.msgpack_extensions`).
 A value with tags is 2, the length of the tags in two bytes, the tags as MessagePack, and then the value.
+5 begins the head of a collection, which is no value (see `cache.store.items`).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ PACKED: Final = b"\x01"
 TAGGED: Final = b"\x02"
 SERIALIZED: Final = b"\x03"
 EXTENDED: Final = b"\x04"
+COLLECTION: Final = b"\x05"
 TAGS_LENGTH_BYTES: Final = 2
 DEPTH_MAX: Final = 100
 """Maximum nesting of lists and maps that is searched to explain an encoding error."""
@@ -192,6 +194,7 @@ def decode_value(encoded: bytes) -> object:
 
     Raises:
         CodecError: the bytes are not an encoded value.
+        WrongTypeError: they stand for a collection.
     """
     try:
         if (tag := encoded[0]) == PACKED_TAG:
@@ -215,7 +218,22 @@ def decode_value(encoded: bytes) -> object:
         raise CodecError(
             "only the serializer that stored this value, such as SignedPickle, can read it"
         )
+    require_plain(encoded)
     raise CodecError("damaged value: unknown tag")
+
+
+def is_collection(encoded: bytes) -> bool:
+    """Return whether the bytes of an entry stand for a collection."""
+    return encoded[:1] == COLLECTION
+
+
+def require_plain(encoded: bytes) -> bytes:
+    """Return the bytes of an entry, or raise `WrongTypeError` if they stand for a collection."""
+    if is_collection(encoded):
+        raise WrongTypeError(
+            "the key holds a collection, not a value; use its handle, such as `list(key)`, or delete it"
+        )
+    return encoded
 
 
 def decode_counter(encoded: bytes) -> object:

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.codec import decode_key
+from cache.codec import decode_key, is_collection
 from cache.errors import ConfigError
 from cache.features.backend import run_each
 from cache.features.drivers import is_blocking
@@ -133,13 +133,13 @@ class AllKeys(Writes[V]):
                 yield decode_key(key), self._decode(value)  # type: ignore[misc]  # a value of the map
 
     async def _values_of(self, keys: list[bytes], batch: int) -> AsyncIterator[tuple[bytes, bytes]]:
-        """Yield the encoded keys that are present, each with its encoded value."""
+        """Yield the encoded keys that hold a value, each with its encoded value."""
         backend, step = self._backend, min(batch, self._values_at_once)
         for first in range(0, len(keys), step):
             some = keys[first : first + step]
             reads = [Get(backend.locate(self.name, key), is_use=False) for key in some]
             for entry, _ in await run_each(backend, reads):
-                if entry is not None:
+                if entry is not None and not is_collection(entry.value):
                     yield entry.key, entry.value
             if (first + step) % batch < step:
                 await is_blocking()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from cache.codec import is_collection
 from cache.durations import Wait
 from cache.entries import CacheStats
 from cache.features.backend import Backend
@@ -56,7 +57,7 @@ class SharedMap(Queries[V], Loads[V], Processing[V]):
         return StoredEvents(
             self._backend,
             self.name,
-            lambda encoded: self._decoded(encoded, None),
+            lambda encoded: None if is_collection(encoded) else self._decoded(encoded, None),
             kinds=kinds,
             key=key,
             prefix=prefix,

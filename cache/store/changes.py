@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from cache.store.items import Item, Span
 from cache.store.records import LogRow
 
-ENTRY, RECORD, LOG, SWEEP = range(4)
+ENTRY, RECORD, LOG, SWEEP, ITEMS = range(5)
 
 Spot = Annotated[int, Meta(ge=0, lt=1 << 44)]
 
@@ -55,10 +57,21 @@ class Sweep(_Change, frozen=True, tag=SWEEP):
     """A `clear` or an invalidation of tags has passed a map."""
 
 
-Change = EntryChange | RecordChange | LogChange | Sweep
+class ItemsChange(_Change, frozen=True, tag=ITEMS):
+    """Items of the collection that an earlier `EntryChange` has stored. A copy first clears their span.
+
+    It has the mark of that entry. So a busy collection takes one place in a log, and heals as a whole.
+    """
+
+    items: Sequence[Item] = ()
+    removed: Sequence[bytes] = ()
+    cleared: Span | None = None
+
+
+Change = EntryChange | RecordChange | LogChange | Sweep | ItemsChange
 
 _KINDS: Final = (EntryChange, RecordChange, LogChange, Sweep)
-_NUMBERS: Final = {kind: number for number, kind in enumerate(_KINDS)}
+_NUMBERS: Final = {kind: number for number, kind in enumerate(_KINDS)} | {ItemsChange: ENTRY}
 
 
 def mark_of(change: Change) -> Mark:
@@ -75,4 +88,7 @@ def size_of(change: Change) -> int:
     """Return roughly the bytes of a change on the wire."""
     if isinstance(change, LogChange):
         return 64 + sum(len(row[3]) + 48 for row in change.rows)
+    if isinstance(change, ItemsChange):
+        stored = sum(len(one.name) + len(one.value) + 16 for one in change.items)
+        return 64 + len(change.key) + stored + sum(map(len, change.removed))
     return 64 + len(change.key) + (0 if isinstance(change, Sweep) else len(change.value or b""))

@@ -12,22 +12,26 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 import apsw
-from msgspec.msgpack import decode
+from msgspec.msgpack import decode, encode
 
+from cache.codec import is_collection
 from cache.store.addresses import IN_SHARD, IN_SLOT, SHARD_SHIFT, SLOT_SHIFT, At, spans_of
 from cache.store.changes import (
     ENTRY,
+    ITEMS,
     LOG,
     NO_PLACE,
     RECORD,
     SWEEP,
     Change,
     EntryChange,
+    ItemsChange,
     LogChange,
     Mark,
     RecordChange,
     absence_of,
 )
+from cache.store.items import Item
 from cache.store.records import LogRow, Logs, Records
 from cache.store.rows import (
     CHANGES,
@@ -51,6 +55,10 @@ OWN: Final = (LOADS, OUTCOMES, FOLLOWERS, CHANGES, INVALIDATIONS, "statements", 
 
 LOG_PAGE: Final = 256
 LOG_PAGE_BYTES: Final = 1 << 20
+"""The bounds of one change in a copy of a log or a collection."""
+
+RECHECK_SECONDS: Final = 1.0
+"""Seconds after which a backup looks whether it has come to own an expired collection."""
 
 
 class Holdings(Protocol):
@@ -215,6 +223,19 @@ class MemberRows(Rows):
             EntryChange(*at, entry.value, deadline, entry.expiry, entry.version, tuple(tags))
         )
 
+    def _write_items(
+        self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes]
+    ) -> None:
+        super()._write_items(at, id_, items, removed)
+        self.note_change(ItemsChange(*at, items, removed))
+
+    def _purged_at(self, entry: Entry, now: float) -> float:
+        """Only its owner ends a collection. A renewal may be on its way, and that brings no items."""
+        is_own = self._partition(self._spot(entry.id)) in self._holdings.owned
+        if is_own or not is_collection(entry.value):
+            return entry.deadline
+        return max(entry.deadline, now + RECHECK_SECONDS)
+
     def _deadline(self, of: MapRow, expiry: float, now: float) -> float:
         return self._copied_deadline if self._is_copying else super()._deadline(of, expiry, now)
 
@@ -229,7 +250,7 @@ class MemberRows(Rows):
 
     def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> None:
         spot = self._spot(entry.id)
-        if kind != "expired":  # Each replica purges its own.
+        if kind != "expired" or is_collection(entry.value):  # Each replica purges its own values.
             self.note_change(EntryChange(of.name, entry.key, spot))
         if not self._is_copying and self._partition(spot) in self._holdings.owned:
             super()._report(of, entry, kind, now)
@@ -272,6 +293,7 @@ class MemberRows(Rows):
             for id_, terms in self.run(query, ids).fetchall():
                 self._drop_terms(self._map(name), id_, decode(terms))
             self.run("delete from entries where id >= ? and id < ?", ids)
+            self.run("delete from items where entry >= ? and entry < ?", ids)
             self._header.replace_stamps()
         # The logs of a whole shard have the spot of whichever operation wrote to them.
         query = (
@@ -287,10 +309,15 @@ class MemberRows(Rows):
         ]
 
     def export(self, mark: Mark) -> Iterator[Change | Mark]:
-        """Yield a row as it is now. For a long log, yield some messages, and the mark of the rest."""
+        """Yield a row as it is now. For a long log or collection, yield a page, and the mark of the rest."""
         kind, name, key, spot = mark
         if kind == ENTRY:
-            yield self._export_entry((name, key, spot))
+            yield (entry := self._export_entry((name, key, spot)))
+            if is_collection(entry.value or b""):
+                yield from self._export_items((name, key, spot), b"")
+        elif kind == ITEMS:
+            key, first = decode(key, type=tuple[bytes, bytes])
+            yield from self._export_items((name, key, spot), first)
         elif kind == RECORD:
             query = "select value, deadline, due from records where space = ? and key = ?"
             yield RecordChange(
@@ -309,6 +336,14 @@ class MemberRows(Rows):
             return EntryChange(*at)
         return EntryChange(*at, one.value, one.deadline, one.expiry, one.version, one.tags)
 
+    def _export_items(self, at: At, first: bytes) -> Iterator[Change | Mark]:
+        """Records that pass between two pages do no harm: a page replaces all that lies in its span."""
+        if (entry := self._find(at)) is not None:
+            items, span = self.items.page(entry.id, first, LOG_PAGE, LOG_PAGE_BYTES)
+            yield ItemsChange(*at, items, (), span)
+            if span[1] is not None:
+                yield ITEMS, at[0], encode((at[1], span[1])), at[2]
+
     def take(self, changes: Sequence[Change], now: float, *, is_copy: bool) -> None:
         """Make rows what `changes` say. A copy is neither replicated nor an event."""
         self._is_copying = True
@@ -320,6 +355,8 @@ class MemberRows(Rows):
                     self.records.take(change)
                 elif isinstance(change, LogChange):
                     self.logs.take(change)
+                elif isinstance(change, ItemsChange):
+                    self._take_items(change)
         finally:
             self._is_copying = False
         if not is_copy:
@@ -334,6 +371,13 @@ class MemberRows(Rows):
         self._holdings.before_change(self._partition(change.spot))
         at = change.name, change.key, change.spot
         return Rows.put_plain(self, at, change.value, change.expiry, now, change.version)
+
+    def _take_items(self, change: ItemsChange) -> None:
+        at = change.name, change.key, change.spot
+        if (entry := self._find(at)) is not None and is_collection(entry.value):
+            if change.cleared is not None:
+                self.items.clear(entry.id, change.cleared)
+            self._write_items(at, entry.id, change.items, change.removed)
 
     def _take_entry(self, change: EntryChange, now: float) -> None:
         if self.take_alone(change, now):

@@ -1,7 +1,7 @@
 """`Rows`: the entries of one shard, as an operation sees them.
 
-Every change of an entry passes `put`, `touch` or `_remove`. They replace its stamp first, keep its terms and
-the map's change log, and end the right of a running load to store its result.
+Every change of an entry passes `put`, `put_items`, `touch` or `_remove`. They replace its stamp first, keep
+its terms and the map's change log, and end the right of a running load to store its result.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import apsw
 from msgspec.msgpack import decode, encode
 
-from cache.codec import key_starts
+from cache.codec import COLLECTION, is_collection, key_starts, require_plain
 from cache.errors import OverloadedError
 from cache.store.addresses import IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.header import READ_MASK, STAMP_SHIFT, Header
+from cache.store.items import Head, Item, Items, encode_head, head_of
 from cache.store.records import Logs, Records, after_prefix, number_of
 from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, WATCH_MAPS, weight
 from cache.store.settings import Settings
@@ -56,12 +57,13 @@ IDLE_SLACK: Final = 9 / 8
 _IS_PLAIN: Final = f"not exists (select 1 from watched where number = ?1 >> {MAP_SHIFT})"
 _OVERWRITE: Final = f"""
     update entries set value = ?3, deadline = ?4, expiry = null, version = max(version + 1, ?6)
-    where id = ?1 and key = ?2 and terms is null and coalesce(due, 9e999) <= ?4 and {_IS_PLAIN}"""
+    where id = ?1 and key = ?2 and terms is null and bulk is null and coalesce(due, 9e999) <= ?4
+    and {_IS_PLAIN}"""
 _CHANGE: Final = f"""
     update entries set value = changed(value), version = max(version + 1, ?4)
     where id = ?1 and key = ?2 and terms is null and deadline > ?3 and {_IS_PLAIN}"""
 _INSERT: Final = f"""
-    insert into entries select ?1, nullif(?4, 9e999), ?4, null, ?6, null, ?2, ?3 where {_IS_PLAIN}
+    insert into entries select ?1, nullif(?4, 9e999), ?4, null, ?6, null, null, ?2, ?3 where {_IS_PLAIN}
     and not exists (select 1 from entries where id between ?1 and ?1 + {PROBES - 1})
     and not exists (select 1 from records where space = '{LOADS}' || ?5 and key = ?2)"""
 _COLUMNS: Final = "id, key, value, deadline, coalesce(expiry, deadline), version, terms"
@@ -148,6 +150,7 @@ class Rows:
         self.operation: Operation[Any]
         self.records = Records(self.run, self._count)
         self.logs = Logs(self.run, self._count, self.new_version)
+        self.items = Items(self.run)
         self.numbers: dict[str, int] = {}
         """The numbers of the maps in this file. A rollback may undo one."""
         self.written = 0
@@ -304,6 +307,7 @@ class Rows:
         if (
             settings.has_rules
             or 2 * len(value) > settings.limit
+            or value[:1] == COLLECTION
             or (number := self.numbers.get(name)) is None
         ):
             return False
@@ -346,18 +350,62 @@ class Rows:
         """Store a value in place of the key's entry."""
         self.settings.check_size(at[0], len(value))
         if tags or not self.put_plain(at, value, expiry, now):
-            of, old = self._map(at[0]), self._find(at)
-            self.end_load(at)
-            if old is not None and old.deadline <= now:
-                self._remove(of, old, "expired", now)
-                old = None
-            if old is not None:
-                self.follow_version(old.version)
-            id_ = self._free_id(of, at, now) if old is None else old.id
-            entry = Entry(id_, at[1], value, expiry, expiry, self.new_version(now), None)
-            self._write(of, entry, old, tags, now)
-            if of.is_followed:
-                self._log(of, "created" if old is None else "updated", at[1], value, now)
+            self._put(at, require_plain(value), expiry, tags, now)
+
+    def _put(
+        self, at: At, value: bytes, expiry: float, tags: Sequence[str] | None, now: float
+    ) -> Entry:
+        """Store an entry. With None for `tags`, it keeps those that it has."""
+        of, old = self._map(at[0]), self._find(at)
+        self.end_load(at)
+        if old is not None and old.deadline <= now:
+            self._remove(of, old, "expired", now)
+            old = None
+        if old is not None:
+            self.follow_version(old.version)
+        id_ = self._free_id(of, at, now) if old is None else old.id
+        entry = Entry(id_, at[1], value, expiry, expiry, self.new_version(now), None)
+        self._write(of, entry, old, (old.tags if old else ()) if tags is None else tags, now)
+        if of.is_followed:
+            self._log(of, "created" if old is None else "updated", at[1], value, now)
+        return entry
+
+    def put_items(
+        self,
+        at: At,
+        head: Head,
+        items: Sequence[Item],
+        removed: Sequence[bytes],
+        expiry: float,
+        now: float,
+    ) -> Entry | None:
+        """Change a collection, so that it has `head`, and return its entry. It ends with its last item."""
+        if not head.length:
+            self.remove(at, now)
+            return None
+        if items:
+            self.settings.check_size(at[0], head.bytes, head.kind)
+            self.signal(at)
+        entry = self._put(at, encode_head(head), expiry, None, now)
+        self._write_items(at, entry.id, items, removed)
+        return entry
+
+    def _write_items(
+        self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes]
+    ) -> None:
+        self.written += ROW_BYTES * len(removed)
+        self.written += sum(ROW_BYTES + 3 * len(one.name) + len(one.value) for one in items)
+        self.items.write(id_, items, removed)
+
+    def copy(self, entry: Entry, to: At, now: float) -> None:
+        """Store a value or a collection, with its expiry, in place of another key of this shard."""
+        if (head := head_of(entry.value)) is None:
+            self.put(to, entry.value, entry.expiry, entry.tags, now)
+            return
+        self.settings.check_size(to[0], head.bytes, head.kind)
+        items = self.items.select(entry.id)
+        self.remove(to, now)
+        self.put_items(to, head, items, (), entry.expiry, now)
 
     def touch(self, at: At, entry: Entry, expiry: float, now: float) -> None:
         """Give an entry a new expiry, and restart its idle time."""
@@ -418,11 +466,15 @@ class Rows:
         deadline = self._deadline(of, entry.expiry, now)
         self._stamp(entry.id)
         self._count(len(entry.key) + len(entry.value))
+        head = head_of(entry.value)
+        if head is None and old is not None and is_collection(old.value):
+            self.items.clear(entry.id)
+        bulk = head and head.bytes
         self.run(
-            "insert into entries values (?1, nullif(?2, 9e999), ?2, nullif(?3, ?2), ?4, ?5, ?6, ?7)"
+            "insert into entries values (?1, nullif(?2, 9e999), ?2, nullif(?3, ?2), ?4, ?5, ?6, ?7, ?8)"
             " on conflict do update set due = excluded.due, deadline = ?2, expiry = excluded.expiry,"
-            " version = ?4, terms = ?5, value = ?7",
-            (entry.id, deadline, entry.expiry, entry.version, terms, entry.key, entry.value),
+            " version = ?4, terms = ?5, bulk = ?6, value = ?8",
+            (entry.id, deadline, entry.expiry, entry.version, terms, bulk, entry.key, entry.value),
         )
 
     def _set_terms(
@@ -457,6 +509,8 @@ class Rows:
         self.run("delete from entries where id = ?", (entry.id,))
         if entry.terms:
             self._drop_terms(of, entry.id, decode(entry.terms))
+        if is_collection(entry.value):
+            self.items.clear(entry.id)
         self._report(of, entry, kind, now)
         return kind != "expired"
 
@@ -471,7 +525,8 @@ class Rows:
     def _select(
         self, condition: str, values: Sequence[object], *, with_values: bool = True
     ) -> list[Entry]:
-        columns = _COLUMNS if with_values else _COLUMNS.replace("value", "x''")
+        """Return entries. Without their values, collections still have their heads."""
+        columns = _COLUMNS if with_values else _COLUMNS.replace("value", "iif(bulk, value, x'')")
         query = f"select {columns} from entries where {condition}"  # Conditions are ours.
         return list(map(Entry._make, self.run(query, values).fetchall()))
 
@@ -548,15 +603,18 @@ class Rows:
         due = self._select("due <= ? order by due limit ?", (now, limit), with_values=False)
         expired: dict[int, list[Entry]] = {}
         for entry in due:
-            if entry.deadline <= now:
+            if (later := self._purged_at(entry, now)) <= now:
                 expired.setdefault(entry.id >> MAP_SHIFT, []).append(entry)
             else:
                 self.run(
-                    "update entries set due = nullif(deadline, 9e999) where id = ?", (entry.id,)
+                    "update entries set due = nullif(?, 9e999) where id = ?", (later, entry.id)
                 )
         for number, entries in expired.items():
             self.remove_each(self._map_by_number(number).name, entries, "expired", now)
         return limit in (len(due), record_count)
+
+    def _purged_at(self, entry: Entry, now: float) -> float:
+        return entry.deadline
 
     def has_due(self, now: float) -> bool:
         """Return whether `purge` would find an entry or a record."""

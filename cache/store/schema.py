@@ -14,9 +14,11 @@ def weight(row: str) -> str:
     """Return the expression for the bytes that an entry counts as.
 
     Pages are about two thirds full. The rounding spares most overwrites a change of the map's sum.
+    `bulk` has the bytes of a collection's items, and is null for a value.
     """
     terms = f"coalesce(2 * length({row}.terms), 0)"
-    return f"((length({row}.key) + length({row}.value) + {terms} + 48) | 31) * 3 / 2"
+    own = f"((length({row}.key) + length({row}.value) + {terms} + 48) | 31) * 3 / 2"
+    return f"({own} + coalesce({row}.bulk, 0))"
 
 
 def _counted(table: str, size: str, number: str) -> str:
@@ -39,6 +41,11 @@ WATCH_MAPS: Final = """
 """Makes `watched` list the maps whose changes have to be logged or indexed. Until a shard has one, the view
 is empty by definition, which spares each write a page."""
 
+ITEMS: Final = """
+    create table items (entry int, score real, name blob, value blob);
+    create unique index items_name on items (entry, name);
+    create index items_score on items (entry, score, name) where score is not null;"""
+
 SCHEMA: Final = f"""
     pragma auto_vacuum = full;
     create table maps (
@@ -48,9 +55,10 @@ SCHEMA: Final = f"""
     create view watched as select 0 as number where 0;
     create table entries (
         id integer primary key, due real, deadline real, expiry real, version int, terms blob,
-        key blob, value blob);
+        bulk int, key blob, value blob);
     create index entries_due on entries (due) where due is not null;
     create table terms (map int, term blob, id int, primary key (map, term, id)) without rowid;
+    {ITEMS}
     create table records (space text, key blob, deadline real, due real, value blob);
     create unique index records_key on records (space, key);
     create index records_deadline on records (deadline) where deadline is not null;

@@ -61,7 +61,7 @@ class Settings:
             self.has_bounds and 3 * size > 2 * self.rules(name).max_bytes
         )
 
-    def check_size(self, name: str, size: int) -> None:
+    def check_size(self, name: str, size: int, what: str = "value") -> None:
         """Raise `CodecError` unless a value `fits`."""
         if self.fits(name, size):
             return
@@ -72,12 +72,12 @@ class Settings:
                 else "memory and disk space"
             )
             raise CodecError(
-                f"a value of {size} bytes is over half of the cache's limit of {self.limit} bytes, which"
-                f" comes from {source}; store smaller values, or raise that limit"
+                f"a {what} of {size} bytes is over half of the cache's limit of {self.limit} bytes, which"
+                f" comes from {source}; store smaller {what}s, or raise that limit"
             )
         limit = self.rules(name).max_bytes
         raise CodecError(
-            f"a value of {size} bytes does not fit the max_bytes={limit:.0f} of map {name!r}"
+            f"a {what} of {size} bytes does not fit the max_bytes={limit:.0f} of map {name!r}"
         )
 
     def adopt(self, statements: Iterable[Statement], backed: Iterable[str]) -> None:

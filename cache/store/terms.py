@@ -16,7 +16,7 @@ from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 
-from cache.codec import decode_value
+from cache.codec import decode_value, is_collection
 from cache.errors import CodecError
 from cache.msgpack_extensions import ORDERED, without_numpy
 
@@ -84,6 +84,8 @@ def field_term(path: str, rank: Rank) -> bytes:
 
 def field_terms(encoded: bytes, paths: Iterable[str]) -> list[bytes]:
     """Return the terms of a value's indexed fields."""
+    if is_collection(encoded):
+        return []
     try:
         value = decode_value(encoded)
     except CodecError:

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from cache.codec import decode_counter, decode_value, encode_value
+from cache.codec import decode_counter, decode_value, encode_value, require_plain
 from cache.errors import CodecError
 from cache.features.entries.numbers import add
 from cache.store.addresses import At
@@ -82,11 +82,11 @@ class Put(Edit[bool], frozen=True):
         return True
 
 
-Condition = Literal["always", "absent", "present", "version", "equal"]
+Condition = Literal["always", "exchange", "absent", "present", "version", "equal"]
 
 
 class PutIf(Edit[tuple[bool, bytes | None]], frozen=True):
-    """Stores a value if a condition holds. Returns whether it did, and the earlier value."""
+    """Stores a value if a condition holds. Returns whether it did, and for an exchange the earlier value."""
 
     value: bytes
     ttl: Seconds | None
@@ -102,11 +102,11 @@ class PutIf(Edit[tuple[bool, bytes | None]], frozen=True):
                 held.expiry if held and self.keep_ttl else rows.expiry(self.at[0], self.ttl, now)
             )
             rows.put(self.at, self.value, expiry, self.tags, now)
-        return holds, held.value if held and self.condition == "always" else None
+        return holds, require_plain(held.value) if held and self.condition == "exchange" else None
 
     def _holds(self, held: Entry | None) -> bool:
         match self.condition, self.expected:
-            case "always", _:
+            case "always" | "exchange", _:
                 return True
             case "absent", _:
                 return held is None
@@ -126,7 +126,7 @@ class Remove(Edit[bytes | None], frozen=True):
 
     def apply(self, rows: Rows, now: float) -> bytes | None:
         entry = rows.remove(self.at, now)
-        return None if entry is None else entry.value if self.returns_value else b""
+        return None if entry is None else require_plain(entry.value) if self.returns_value else b""
 
 
 class Increment(Edit[int | float | None], frozen=True):

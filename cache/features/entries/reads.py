@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
+from cache.codec import is_collection
 from cache.entries import ABSENT, UNKNOWN, CacheEntry
-from cache.errors import CodecError, RejectedError
+from cache.errors import CodecError, RejectedError, WrongTypeError
 from cache.features.backend import Backend
 from cache.features.drivers import is_blocking
 from cache.features.entries.operations import Get, Renew
@@ -151,7 +152,7 @@ class Reads(Handle[V]):
                     continue
                 try:
                     found[key] = decode(encoded)
-                except CodecError:
+                except (CodecError, WrongTypeError):
                     unknown[key] = encoded
         self._hits += len(found)
         if unknown and (database := await self._find_database()) is not None and database.reads:
@@ -159,7 +160,8 @@ class Reads(Handle[V]):
             rows = await Loader.rows(self._backend, list(absent), database)
             unknown |= {absent[at]: encoded for at, encoded in rows.items()}
         for key, encoded in unknown.items():
-            if (value := self._counted(encoded, ABSENT)) is not ABSENT:
+            plain = None if is_collection(encoded or b"") else encoded
+            if (value := self._counted(plain, ABSENT)) is not ABSENT:
                 found[key] = value
         return found
 

@@ -122,7 +122,7 @@ class Writes(Reads[V]):
     ) -> V | None:
         seconds_until(None, 0.0, ttl=ttl, keep_ttl=keep_ttl)
         _, before = await self._put_if(
-            key, value, self._seconds(ttl), tags, "always", keep_ttl=keep_ttl
+            key, value, self._seconds(ttl), tags, "exchange", keep_ttl=keep_ttl
         )
         return self._decoded(before, None)  # type: ignore[no-any-return]
 

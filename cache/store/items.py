@@ -1,0 +1,153 @@
+"""The items of collections.
+
+A collection is an entry whose value is a `Head`, and rows of `items` with that entry's id. So whatever
+expires, evicts, removes or counts entries treats it as a whole.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from cache.codec import COLLECTION
+from cache.store.records import Run
+
+# ruff: noqa: S608  (statements contain only our own constants, and values are bound)
+
+Kind = Literal["hash", "list", "set", "sorted set"]
+
+Span = tuple[bytes, bytes | None]
+"""The names from the first up to the second, without that. None stands for no end."""
+
+ALL: Final[Span] = b"", None
+
+Scores = tuple[float, float]
+"""The scores from the first to the second, with both."""
+
+ANY: Final[Scores] = -math.inf, math.inf
+
+
+class Item(NamedTuple):
+    """A field of a hash, a member of a set, or an element of a list, whose name is its place."""
+
+    name: bytes
+    value: bytes = b""
+    score: float | None = None
+
+
+class Head(NamedTuple):
+    """The value of a collection's entry."""
+
+    kind: Kind
+    length: int = 0
+    bytes: int = 0
+
+
+_decode_head: Final = msgspec.msgpack.Decoder(Head).decode
+
+
+def head_of(value: bytes) -> Head | None:
+    """Return the head in an entry's value, or None for a plain value."""
+    return _decode_head(value[1:]) if value[:1] == COLLECTION else None
+
+
+def encode_head(head: Head) -> bytes:
+    """Return the value of a collection's entry."""
+    return COLLECTION + msgspec.msgpack.encode(head)
+
+
+def _weight(name: bytes, value_bytes: int, score: float | None) -> int:
+    """Return the bytes that an item counts as. Each index repeats its name."""
+    return (value_bytes + (len(name) + 20) * (2 if score is None else 3)) * 3 // 2
+
+
+class Items:
+    """The table of items. Each method takes the id of a collection's entry."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    def get(self, entry: int, name: bytes) -> Item | None:
+        """Return an item by its name."""
+        query = "select name, value, score from items where entry = ? and name = ?"
+        found = self._run(query, (entry, name)).fetchall()
+        return Item._make(found[0]) if found else None
+
+    def select(
+        self,
+        entry: int,
+        within: Span = ALL,
+        scores: Scores | None = None,
+        *,
+        reverse: bool = False,
+        offset: int = 0,
+        limit: int = -1,
+        value: bytes | None = None,
+    ) -> list[Item]:
+        """Return items in the order of their names, or with `scores` in that of their scores."""
+        condition, values = _condition(entry, within, scores)
+        if value is not None:
+            condition, values = f"{condition} and value = ?", [*values, value]
+        way = "desc" if reverse else "asc"
+        order = f"name {way}" if scores is None else f"score {way}, name {way}"
+        query = f"select name, value, score from {condition} order by {order} limit ? offset ?"
+        return list(map(Item._make, self._run(query, (*values, limit, offset)).fetchall()))
+
+    def count(self, entry: int, within: Span = ALL, scores: Scores | None = None) -> int:
+        """Return how many items `select` would."""
+        condition, values = _condition(entry, within, scores)
+        return int(self._run(f"select count(*) from {condition}", values).fetchall()[0][0])
+
+    def page(self, entry: int, first: bytes, limit: int, bytes_max: int) -> tuple[list[Item], Span]:
+        """Return at least one of the items from a name on, and the span of which they are all."""
+        items: list[Item] = []
+        query = "select name, value, score from items where entry = ? and name >= ? order by name"
+        for item in map(Item._make, self._run(query, (entry, first))):
+            if len(items) == limit or bytes_max < 0:
+                self._run("")  # It ends the statement.
+                return items, (first, item.name)
+            items.append(item)
+            bytes_max -= len(item.name) + len(item.value)
+        return items, (first, None)
+
+    def head_after(
+        self, entry: int | None, head: Head, items: Sequence[Item], removed: Sequence[bytes]
+    ) -> Head:
+        """Return what `write` would make of a head. Each name occurs once."""
+        length = head.length + len(items)
+        size = head.bytes + sum(_weight(one.name, len(one.value), one.score) for one in items)
+        query = "select length(value), score from items where entry = ? and name = ?"
+        for name in () if entry is None else (*removed, *(one.name for one in items)):
+            for value_bytes, score in self._run(query, (entry, name)).fetchall():
+                length, size = length - 1, size - _weight(name, value_bytes, score)
+        return Head(head.kind, length, size)
+
+    def write(self, entry: int, items: Iterable[Item], removed: Iterable[bytes]) -> None:
+        """Remove some items, and store others."""
+        for name in removed:
+            self._run("delete from items where entry = ? and name = ?", (entry, name))
+        for item in items:
+            self._run(
+                "insert into items (entry, name, value, score) values (?1, ?2, ?3, ?4)"
+                " on conflict do update set value = ?3, score = ?4",
+                (entry, *item),
+            )
+
+    def clear(self, entry: int, within: Span = ALL) -> None:
+        """Remove items."""
+        condition, values = _condition(entry, within, None)
+        self._run(f"delete from {condition}", values)
+
+
+def _condition(entry: int, within: Span, scores: Scores | None) -> tuple[str, list[object]]:
+    index = "items_name" if scores is None else "items_score"
+    condition = f"items indexed by {index} where entry = ? and name >= ?"
+    values: list[object] = [entry, within[0]]
+    if within[1] is not None:
+        condition, values = f"{condition} and name < ?", [*values, within[1]]
+    if scores is not None:
+        condition, values = f"{condition} and score between ? and ?", [*values, *scores]
+    return condition, values
