@@ -121,7 +121,8 @@ tasks:
     desc: Tasks, workflows and entities under random faults in virtual time (SEEDS=300)
     cmds:
       - "{{.PYTHON}} -m tests.simulations.work --first 1 --seeds {{div (int .SEEDS) 10}}"
-      - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 60}}"
+      - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 100}}"
+      - "{{.PYTHON}} -m tests.simulations.work --hosts --first 2 --seeds {{div (int .SEEDS) 100}}"
 
   test-task-cluster:
     desc: Twenty scenarios of a task cluster in virtual time (CACHE_SEED=n varies them); arguments after -- go to pytest

@@ -152,7 +152,7 @@ def works(is_started):
     if is_started:
         jobs.start()
     jobs.submit(job)
-    return any(app.owners())
+    return app._worker is not None
 
 def in_pool(function, *args):
     with multiprocessing.get_context("fork").Pool(1) as pool:
@@ -186,7 +186,7 @@ jobs, job = SyncApp(app), app.task(lambda: None, name="job")
 
 def report():
     jobs.submit(job)
-    print(any(app.owners()), flush=True)
+    print(app._worker is not None, flush=True)
 
 if __name__ == "__main__":
     spawn = multiprocessing.get_context("spawn")

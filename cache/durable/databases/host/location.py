@@ -28,7 +28,7 @@ from cache.folders import sync_folder
 from cache.forks import watch
 from cache.logs import GuardedLogger
 from cache.store import machine
-from cache.store.private import make_private_folder, network_namespace
+from cache.store.private import make_private_folder, network_namespace, private_runtime_folder
 from cache.threads import in_thread
 from cache.upgrades.jobs.host import take_over
 from cache.upgrades.jobs.records import OnDamage, raise_damage
@@ -42,7 +42,7 @@ class OnHost(Location):
 
     folder: Path
     record: Path
-    """The file that names the folder. Its place depends on no variable, and its users have it locked."""
+    """The file that names the folder. It lies beside the host's store, and its users have it locked."""
     is_explicit: bool
     """Whether the folder is a `data_dir` that comes from neither `HOME` nor the working directory."""
 
@@ -53,7 +53,8 @@ class OnHost(Location):
         assert isinstance(siblings, Siblings)
         root = _state_folder() if config.data_dir is None else Path(config.data_dir)
         own = "work" if name in (None, siblings.app) else f"work-{name}"
-        meeting = siblings.directory or machine.default_parent() / f"cachegrid-{os.geteuid()}"
+        shared = machine.default_parent() / f"cachegrid-{os.geteuid()}"
+        meeting = siblings.directory or private_runtime_folder() or shared
         record = Path(meeting) / f"{siblings.app}.{own}{network_namespace()}"
         is_explicit = config.data_dir is not None and not root.is_relative_to(Path.cwd())
         return cls(root / siblings.app / own, record, is_explicit)
