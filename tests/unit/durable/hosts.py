@@ -155,8 +155,8 @@ class _Database(Database):
         self.is_closed = True
 
 
-def simulate_host(load, scenario, *, seed=0):
+def simulate_host(load, scenario, *, seed=0, limit=100_000):
     """Return the result of `scenario(host)`."""
     world = World(seed)
     with closing(apsw.Connection(":memory:")) as connection:
-        return world.run(scenario(Host(world, load, connection)), limit=100_000)
+        return world.run(scenario(Host(world, load, connection)), limit=limit)

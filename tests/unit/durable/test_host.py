@@ -88,7 +88,7 @@ def on_host(options=(), **settings):
             async def run(host):
                 await scenario(host, await host.start(worker=False), calls)
 
-            simulate_host(partial(Code, calls, options, **settings), run)
+            simulate_host(partial(Code, calls, options, **settings), run, limit=700)
 
         test.__doc__ = scenario.__doc__
         return test

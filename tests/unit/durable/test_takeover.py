@@ -51,7 +51,9 @@ async def test_a_longer_silence_is_no_crash_and_its_worker_records_nothing(host,
     holder.process.pause()
     assert 59 < await host.until(lambda: len(calls) == 3, 62)
     holder.process.resume()  # Its step is over, and its successor's is not.
+    await wait(1)
 
+    assert ["1"] == [one.place for one in await caller.run(caller.code.app.steps("k"))]
     await caller.run(run.result())
     assert ["k/1", "k/2", "k/2", "k/3"] == [one.id for one in calls]
     assert holder.code is not calls[3].code
@@ -75,12 +77,14 @@ async def test_a_worker_that_is_cut_off_cancels_its_bodies_and_returns(host, cal
 
 @on_host(session_ttl=5)
 async def test_a_pause_of_the_whole_host_moves_nothing(host, caller, calls):
-    run, _ = await begin_flow(host, caller, 100)
+    run, holder = await begin_flow(host, caller, 100)
 
+    holder.process.pause()
+    await wait(1)  # The other worker sees its last pulse.
     for one in host.workers:
         one.process.pause()
     await wait(60)
-    for one in host.workers:
+    for one in sorted(host.workers, key=lambda one: one is holder):
         one.process.resume()
         await wait(0.5)
 
