@@ -72,7 +72,7 @@ class AppConfig:
     """Calls of blocking tasks that execute at once in one worker."""
 
     waiting_max: int | None = None
-    """Unfinished runs of one task beyond which `submit` raises `OverloadedError`. Each submit counts them."""
+    """Unfinished runs of one task beyond which `submit` raises `OverloadedError`. Workflows are exempt."""
 
     crashes_max: int = 3
     """A run fails when its worker has died this often without the run making progress."""

@@ -173,21 +173,30 @@ class Runs:
 
     async def cancel(self) -> int:
         """Cancel all unfinished ones; return their number."""
-        return await self._change_all(Cancel)
+        # Workflows go first, or one would fail because the run of its step was cancelled.
+        # The runs of their clean-ups are later than `before`.
+        before = max((run.number for run in await self.list(1)), default=0) + 1
+        query = replace(self._query, before=before)
+        return await self._change_all(Cancel, query, with_steps=False) + await self._change_all(
+            Cancel, query
+        )
 
     async def retry(self) -> int:
         """Continue all failed and changed ones; return their number."""
-        return await self._change_all(Retry)
+        return await self._change_all(Retry, self._query)
 
     async def purge(self) -> int:
         """Remove all finished ones now, which also frees their keys; return their number."""
-        return await self._change_all(Purge)
+        return await self._change_all(Purge, self._query)
 
-    async def _change_all(self, kind: Callable[[str], Change]) -> int:
+    async def _change_all(
+        self, kind: Callable[[str], Change], query: FindRuns, *, with_steps: bool = True
+    ) -> int:
         count = 0
         async with self._session.visit() as client:
-            async for page in pages_of(client, self._query):
-                calls = [client.call(kind(run.id)) for run in reversed(page.runs)]
+            async for page in pages_of(client, query):
+                runs = [run for run in reversed(page.runs) if with_steps or not run.details.call_id]
+                calls = [client.call(kind(run.id)) for run in runs]
                 for outcome in await asyncio.gather(*calls, return_exceptions=True):
                     if isinstance(outcome, BaseException) and not isinstance(
                         outcome, UnknownRunError

@@ -37,7 +37,7 @@ class Schedules:
     ) -> None:
         """Submit `task` with these arguments at each tick, by the rules of `App.cron`.
 
-        It replaces an added schedule of the same name. The id of each run is `name::TIME`.
+        It replaces an added schedule of the same name. The id of each run ends in `name::TIME`.
 
         Raises:
             ConfigError: the expression or the zone is unknown, or `App.cron` declares this name.

@@ -16,7 +16,7 @@ from cache.codec import decode_value, encode_value
 from cache.durable.config import Duration, check_name, instant, seconds
 from cache.durable.data.rows import Reported, StepKind, Why
 from cache.durable.entities import TASK_MARK
-from cache.durable.errors import TooLargeError, UsageError
+from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Frame, own_call_id
 from cache.durable.values import Failure, message_of
 from cache.durable.worker.branch import decode_result, require_branch
@@ -149,10 +149,7 @@ async def signal(
         ):
             return Failure.of(late()) if default is _MISSING else _NOTHING
         execution.check()
-        try:
-            step.check_fits(len(execution.mail.oldest(name).value))
-        except TooLargeError as error:
-            return Failure.of(error)
+        step.check_fits(len(execution.mail.oldest(name).value))
         value = step.receive(name)
         try:
             value_type.decode(value)

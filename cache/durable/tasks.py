@@ -221,7 +221,7 @@ class BaseTask(Generic[P, R]):
             priority=self._priority,
             on=self._on,
         )
-        limit = self._session.config.waiting_max
+        limit = None if is_child else self._session.config.waiting_max  # It could deadlock.
         if self._delay or self._at or limit is not None:
             return msgspec.structs.replace(
                 submit, delay=self._delay, at=self._at, waiting_max=limit
@@ -239,7 +239,9 @@ class BaseTask(Generic[P, R]):
 
     def _child(self, branch: Branch, arguments: bytes, place: str) -> Submit:
         """Return the operation that adds the run for a step, or for an item of a `map`."""
-        run_id = self._id(branch.execution.client.new_id())
+        # Each attempt of the workflow gets the same run for the same call.
+        workflow = digest_of(branch.id_of(""), branch.execution.run.submitted)
+        run_id = self._id(f"{workflow:016x}{digest_of(place, self.name, arguments):016x}")
         submit = self._request(run_id, arguments, is_keyed=False, is_child=True)
         return msgspec.structs.replace(submit, call_id=branch.id_of(place))
 

@@ -6,7 +6,7 @@ import heapq
 import math
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -73,8 +73,10 @@ class _Line:
     lane: Lane
     terms: Terms
     takers: Mapping[str, Offer]
-    runs: list[tuple[float, int]] = field(default_factory=list)
+    runs: list[tuple[float, int]]
     """The due time and the `seq` of its next runs, the last one first."""
+    is_read: bool = False
+    """Until it is, `runs` has only the first due time. Most lanes of a backlog never get their turn."""
     share: float = math.inf
     """The load up to which this worker takes them, so that the others get their part."""
 
@@ -115,14 +117,17 @@ class Choice:
         if not any(line.takers and self._room.of(line.lane, line.terms) > 0 for line in lines):
             return []
         self._count_active()
-        heap = [self._entry(line) for line in lines if self._read(line)]
+        heap = [self._entry(line) for line in lines]
         heapq.heapify(heap)
         chosen, rated = list[int](), set[str]()
         while heap and len(chosen) < CLAIMS_MAX:
             line = heapq.heappop(heap)[-1]
-            if self._admit(line):
+            if not line.is_read and self._fits(line):
+                if self._read(line):
+                    heapq.heappush(heap, self._entry(line))
+            elif self._fits(line) and self._admit(line):
                 chosen.append(line.runs.pop()[1])
-                if line.terms.rate is not None:
+                if line.terms.rate is not None and not line.lane.is_resumed:
                     rated.add(line.lane.task)
                 if line.runs:
                     heapq.heappush(heap, self._entry(line))
@@ -148,7 +153,11 @@ class Choice:
         if due > self._tables.now:
             self.due = min(self.due, due) if takers else self.due
             return None
-        return _Line(text, lane, terms, takers) if takers or lane.queue in self._places else None
+        return (
+            _Line(text, lane, terms, takers, [(due, 0)])
+            if takers or lane.queue in self._places
+            else None
+        )
 
     def _count_active(self) -> None:
         for worker, queue, count in self._tables.read(
@@ -169,7 +178,10 @@ class Choice:
             "SELECT due, seq FROM jobs_runs WHERE due IS NOT NULL AND lane = ? ORDER BY due, seq LIMIT ?",
             (line.text, limit),
         )
-        line.runs = [(due, seq) for due, seq in reversed(found) if due <= self._tables.now]
+        line.is_read, line.runs = (
+            True,
+            [(due, seq) for due, seq in reversed(found) if due <= self._tables.now],
+        )
         if line.takers and len(line.runs) < len(found):
             self.due = min(self.due, found[len(line.runs)][0])
         if len(line.takers) > 1 and len(line.runs) < limit and not self._is_greedy:
@@ -179,15 +191,19 @@ class Choice:
             )
         return bool(line.runs)
 
-    def _entry(self, line: _Line) -> tuple[int, float, int, _Line]:
+    def _entry(self, line: _Line) -> tuple[int, float, int, str, _Line]:
         priority = line.terms.priority if line.lane.priority is None else line.lane.priority
-        return (-priority, *line.runs[-1], line)
+        return (-priority, *line.runs[-1], line.text, line)
+
+    def _fits(self, line: _Line) -> bool:
+        """Return whether this worker has room for a run of a lane, or the lane may hold up its queue."""
+        has_room = bool(line.takers) and self._room.of(line.lane, line.terms) > 0
+        is_ordered = line.lane.queue is not None and not line.is_read
+        return (has_room or is_ordered) and self._places.get(line.lane.queue, 1) > 0
 
     def _admit(self, line: _Line) -> bool:
-        """Occupy all that the first run of a lane needs, or return False."""
+        """Occupy all else that the first run of a lane needs, or return False."""
         lane, terms, room = line.lane, line.terms, self._room
-        if not line.takers or room.of(lane, terms) <= 0 or self._places.get(lane.queue, 1) <= 0:
-            return False
         needs = needs_of(lane, terms)
         if any(amount > room.resources[name] for name, amount in needs.items()):
             room.resources.update(dict.fromkeys(needs, 0))  # Smaller runs must not starve it.
@@ -195,7 +211,11 @@ class Choice:
         if self._loads[self._worker] >= line.share:
             self.has_left_some = True
             return False
-        if terms.rate is not None and not self._take_rate(lane.task, *terms.rate):
+        if (
+            terms.rate is not None
+            and not lane.is_resumed
+            and not self._take_rate(lane.task, *terms.rate)
+        ):
             return False
         room.take(lane, terms)
         self._loads[self._worker] += 1

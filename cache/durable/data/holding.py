@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import ClassVar, TypeVar
 
 import msgspec
@@ -13,16 +14,16 @@ from cache.durable.data.operation import Operation
 from cache.durable.data.requests import Once, Submit
 from cache.durable.data.rows import (
     Activity,
-    Ending,
     Mail,
     Reported,
     Row,
     RunState,
     StepRecord,
     Why,
+    begins_cleanup,
     lane_of,
 )
-from cache.durable.data.tables import Tables, encode, unknown_run
+from cache.durable.data.tables import Tables
 from cache.durable.data.turns import DropTurn, EndTurn
 from cache.durable.errors import (
     FencedError,
@@ -168,51 +169,6 @@ def _forgive(run: Row) -> None:
     transitions.change_lane(run, is_suspect=False)
 
 
-class Await(Stepping[None], frozen=True):
-    """Have the endings of runs sent as mail, by name. A `Submit` makes a run that ends with its step."""
-
-    targets: dict[str, Submit | str]
-
-    def apply(self, tables: Tables) -> None:
-        """See `Operation.apply`."""
-        run = self.run(tables)
-        for name, target in self.targets.items():
-            if not tables.read(
-                "SELECT 1 FROM jobs_awaits WHERE run = ? AND name = ?"
-                " UNION ALL SELECT 1 FROM jobs_mail WHERE run = ? AND name = ?",
-                (self.seq, name, self.seq, name),
-            ):
-                self._add(tables, run, name, target)
-        run.details.has_steps = True
-        tables.put(run)
-
-    def _add(self, tables: Tables, run: Row, name: str, target: Submit | str) -> None:
-        if isinstance(target, Submit):
-            seq = target.insert(tables)
-        elif (other := tables.by_id(target)) is None:
-            ending = Ending(target, "", None, Failure.of(unknown_run(target)))
-            return transitions.post(tables, run, name, encode(ending))
-        elif other.state.has_ended:
-            return transitions.post(tables, run, name, encode(transitions.ending_of(tables, other)))
-        else:
-            seq, other.details.is_awaited = other.seq, True
-            tables.put(other)
-        owns = int(isinstance(target, Submit))
-        return tables.write(
-            "INSERT INTO jobs_awaits VALUES (?, ?, ?, ?)", (run.seq, name, seq, owns)
-        )
-
-
-class Abandon(Held[None], frozen=True):
-    """Cancel the runs that do the steps below `prefix`."""
-
-    prefix: str
-
-    def apply(self, tables: Tables) -> None:
-        """See `Operation.apply`."""
-        transitions.abandon(tables, self.run(tables), self.prefix)
-
-
 class Note(Held[None], frozen=True):
     """Store the progress of a run, and the name of its current step."""
 
@@ -283,17 +239,16 @@ class Evict(Held[None], frozen=True):
 
     due: float | None
     seen: int
+    deadlines: dict[str, float]
 
     def apply(self, tables: Tables) -> None:
         """See `Operation.apply`."""
         run = self.run(tables)
         if has_news := run.mail > self.seen:
             run.details.why = Why.QUEUE
-        run.worker, run.activity, run.due = (
-            None,
-            Activity.NONE,
-            tables.now if has_news else self.due,
-        )
+        run.worker, run.activity, run.details.deadlines = None, Activity.NONE, self.deadlines
+        run.due = tables.now if has_news else self.due
+        transitions.change_lane(run, is_resumed=True)
         tables.put(run)
 
 
@@ -301,14 +256,32 @@ class Succeed(Held[None], frozen=True):
     """End a run whose body has returned, or has cleaned up."""
 
     result: bytes
+    is_forward: bool
+    """Whether the body knew of no cancellation."""
 
     def apply(self, tables: Tables) -> None:
         """See `Operation.apply`."""
         run = self.run(tables)
-        if run.details.is_cancelled:
+        if run.details.is_cancelled and self.is_forward:
+            _cancel_last_step(tables, run)
+        elif run.details.is_cancelled:
             transitions.end(tables, run, RunState.CANCELLED)
         else:
             transitions.end(tables, run, RunState.DONE, self.result)
+
+
+def _cancel_last_step(tables: Tables, run: Row) -> None:
+    """Let a body that has outrun its cancellation clean up, as if that had interrupted its last step."""
+    steps = tables.steps(run.seq)
+    ended = [place for place, step in steps.items() if step.has_ended and step.attempts]
+    if not ended or any(begins_cleanup(place) for place in steps):
+        return transitions.end(tables, run, RunState.CANCELLED)
+    last = max(
+        ended,
+        key=lambda one: (steps[one].attempts[-1].ended, [*map(int, one.split("/")), math.inf]),
+    )
+    tables.put_step(run.seq, last, replace(steps[last], result=None, failure=None))
+    return give_back(tables, run)
 
 
 class Fail(Held[None], frozen=True):
@@ -345,7 +318,7 @@ class Restart(Held[None], frozen=True):
         """See `Operation.apply`."""
         run = self.run(tables)
         if run.details.is_cancelled:
-            return transitions.end(tables, run, RunState.CANCELLED)
+            return _cancel_last_step(tables, run)
         transitions.abandon(tables, run)
         tables.write("DELETE FROM jobs_steps WHERE run = ?", (self.seq,))
         _clear_endings(tables, self.seq, "")
@@ -384,7 +357,8 @@ def give_back(tables: Tables, run: Row) -> None:
         return
     wait = run.details.why, run.details.until, run.details.signals
     is_waiting = run.activity == Activity.NONE and run.seen == run.mail
-    transitions.release(run, run.submitted)
+    is_resumed = run.activity != Activity.EXECUTES or run.details.is_cancelled
+    transitions.release(run, run.submitted, is_resumed=is_resumed)
     if is_waiting:  # The replay will only reach the same wait.
         run.details.why, run.details.until, run.details.signals = wait
     tables.put(run)

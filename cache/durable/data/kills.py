@@ -83,8 +83,10 @@ class RemoveKilled(Operation[Interrupted], frozen=True):
             step.failure = failure
         else:
             step.until = tables.now + culprit.pause
-            for inner in transitions.steps_to_repeat(tables.steps(run.seq), f"{place}/"):
-                tables.put_step(run.seq, inner, None)
+            steps = tables.steps(run.seq)
+            repeated = transitions.steps_to_repeat(steps, f"{place}/")
+            for inner, record in transitions.reopened(steps, repeated).items():
+                tables.put_step(run.seq, inner, record)
         tables.put_step(run.seq, place, step)
         run.details.has_steps = True
         tables.put(run)

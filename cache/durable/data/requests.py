@@ -99,7 +99,7 @@ class Send(Operation[bool], frozen=True):
         return True
 
     def _check_size(self, tables: Tables, run: Row) -> None:
-        statement = "SELECT sum(length(value) + 16) FROM jobs_mail WHERE run = ?"
+        statement = "SELECT sum(length(value) + 16) FROM jobs_mail WHERE run = ? AND name >= ' '"
         if int(tables.read(statement, (run.seq,))[0][0] or 0) + len(self.value) > self.bytes_max:
             raise TooLargeError(
                 f"the unread signals of run {run.id} would exceed run_bytes_max={self.bytes_max:,}; send"
@@ -129,20 +129,15 @@ class Retry(Operation[bool], frozen=True):
         """See `Operation.apply`."""
         run = tables.known(self.id)
         details = run.details
-        # The retry of a workflow makes a new run for its failed step. Nobody awaits the old one.
+        # The retry of a workflow continues the run of its failed step. Nobody awaits that before.
         if run.state is RunState.FAILED and (details.is_cancelled or not details.call_id):
-            transitions.reopen(tables, run)
-            tables.history_bytes -= details.size
-            run.kept, details.size, details.failures, details.crashes = Kept.ALWAYS, 0, 0, 0
-            if details.is_cancelled:
-                run.state, details.failure = RunState.CANCELLED, None
-            else:
-                run.ended = None
-        elif not details.difference or run.worker is not None:
+            transitions.revive(tables, run)
+        elif details.difference and run.worker is None:
+            details.difference = ""
+            transitions.change_lane(run, unfit=())
+            transitions.release(run, run.submitted)
+        else:
             return False
-        details.difference = ""
-        transitions.change_lane(run, unfit=(), is_suspect=False)
-        transitions.release(run, tables.now)
         tables.put(run)
         return True
 

@@ -98,6 +98,8 @@ class Lane(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether a workflow has submitted it. Those have slots of their own, because the workflow may wait."""
     is_suspect: bool = False
     """Whether one more crash fails it. Those execute one at a time, so that a crash fails only one."""
+    is_resumed: bool = False
+    """Whether it continues an attempt that has waited. That is no start, for a `rate`."""
     unfit: tuple[str, ...] = ()
     """The workers whose code does not match its steps."""
 
@@ -161,6 +163,8 @@ class Details(msgspec.Struct, omit_defaults=True):
     progress: Reported | None = None
     step: str = ""
     """The name of the step that it is making."""
+    deadlines: dict[str, float] = {}
+    """The ends of the timeouts that were open when it left memory, by the place of their step."""
     size: int = 0
     """Its share of the number `history_bytes`."""
 

@@ -45,10 +45,12 @@ def change_lane(run: Row, **fields: object) -> None:
         run.lane = replace(lane, **fields).encode()
 
 
-def release(run: Row, due: float | None, why: Why = Why.QUEUE) -> None:
+def release(run: Row, due: float | None, why: Why = Why.QUEUE, *, is_resumed: bool = False) -> None:
     """Take a run out of its worker. Any worker may claim it at `due`."""
     run.worker, run.activity, run.due = None, Activity.NONE, due
     run.details.why, run.details.until, run.details.signals = why, due, ()
+    run.details.deadlines = {}
+    change_lane(run, is_resumed=is_resumed)
     if not run.details.is_cancelled:
         run.state = RunState.WAITING
 
@@ -91,7 +93,7 @@ def cancel(tables: Tables, first: Row) -> None:
         if run.worker is not None:
             run.mail += 1
         elif run.details.has_steps:  # A body without any would do its whole work again.
-            release(run, tables.now)
+            release(run, tables.now, is_resumed=True)
         else:
             _retire(tables, run, None)
             continue
@@ -153,11 +155,26 @@ def _retire(tables: Tables, run: Row, result: bytes | None) -> None:
 def remove(tables: Tables, run: Row) -> None:
     """Delete a run that is part of the history."""
     tables.history_bytes -= run.details.size
+    abandon(tables, run)
     if run.details.has_steps:
         tables.write("DELETE FROM jobs_steps WHERE run = ?", (run.seq,))
     if run.mail:
         tables.write("DELETE FROM jobs_mail WHERE run = ?", (run.seq,))
     tables.write("DELETE FROM jobs_runs WHERE seq = ?", (run.seq,))
+
+
+def revive(tables: Tables, run: Row) -> None:
+    """Take a run out of the history, to continue it or its clean-up in its place. The caller stores it."""
+    details = run.details
+    reopen(tables, run)
+    tables.history_bytes -= details.size
+    run.kept, details.size, details.failures, details.crashes = Kept.ALWAYS, 0, 0, 0
+    if details.is_cancelled:
+        run.state, details.failure = RunState.CANCELLED, None
+    else:
+        run.ended = None
+    change_lane(run, unfit=(), is_suspect=False)
+    release(run, run.submitted)
 
 
 def reopen(tables: Tables, run: Row) -> None:

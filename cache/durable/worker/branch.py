@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from xxhash import xxh3_128_hexdigest
 
-from cache.durable.catalog import TaskSpec, backoff
+from cache.durable.catalog import TaskSpec
 from cache.durable.data.kills import Culprit
 from cache.durable.data.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
 from cache.durable.data.transitions import reopened, steps_to_repeat
@@ -194,8 +194,11 @@ class Branch(Frame):
     def _track(self, spec: TaskSpec, limit: asyncio.Timeout) -> Iterator[None]:
         """Let the steps know the timeout of this branch's body."""
         self._limits += ((limit, self.execution.mode),)
-        self.execution.limits[limit] = None
-        monitor = self.execution.client.monitor
+        client, monitor = self.execution.client, self.execution.client.monitor
+        self.execution.limits[limit] = self._prefix
+        deadline = self.execution.run.details.deadlines.pop(self._prefix, None)
+        if deadline is not None and self.execution.mode is Mode.FORWARD:
+            limit.reschedule(client.loop.time() + max(0.0, deadline - client.clock.wall()))
         try:
             with monitor.watch(spec, limit, self._culprit(spec)) if monitor else nullcontext():
                 yield
@@ -249,7 +252,10 @@ class Branch(Frame):
             # See `_has_waited`. The replay of a clean-up also needs this record: it must find the
             # cancellation, and must detect it if it cleans up in another way.
             await step.commit()
-        outcome = await work(step)
+        try:
+            outcome = await work(step)
+        except TooLargeError as error:
+            outcome = Failure.of(error)
         if execution.mode is Mode.REPLAY:
             await self._hold()  # Otherwise the body could end without its clean-up.
         if outcome is not None:
@@ -384,10 +390,10 @@ class Branch(Frame):
             if isinstance(outcome, bytes):
                 return outcome
             record.failures += 1
-            if outcome.is_final or record.failures > spec.retries or execution.mode is Mode.REPLAY:
+            pause = spec.pause_after(record.failures, execution.client.rng)
+            if outcome.is_final or pause is None or execution.mode is Mode.REPLAY:
                 return outcome
             record.attempts = step.attempts(outcome)
-            pause = backoff(spec.backoff, record.failures, execution.client.rng)
             record.until = clock.wall() + max(pause, outcome.retry_after)
             inner = execution.steps.below(step.place)
             for place, kept in reopened(inner, steps_to_repeat(inner, f"{step.place}/")).items():

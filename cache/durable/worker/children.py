@@ -10,9 +10,10 @@ from typing import Final
 
 import msgspec
 
-from cache.durable.data.holding import Abandon, Await
+from cache.durable.data.awaiting import Abandon, Await
 from cache.durable.data.requests import Submit
 from cache.durable.data.rows import Ending, Reported, Why, ending_name
+from cache.durable.errors import TooLargeError
 from cache.durable.values import Failure, digest_of
 from cache.durable.worker.execution import Wait
 from cache.durable.worker.step import Step
@@ -22,6 +23,9 @@ MAP_WINDOW: Final = 2000
 
 MAP_PAGE: Final = 200
 """Runs that one transaction submits."""
+
+CLEANUP_PAUSE: Final = 1.0
+"""Seconds between two looks at the cancelled run of an earlier attempt."""
 
 MakeSubmit = Callable[[bytes, str], Submit]
 """Builds a submission from its arguments and the place of its step."""
@@ -47,10 +51,16 @@ async def _await_one(step: Step, name: str, target: Submit | str) -> Ending:
     if not execution.mail.has(name):
         step.save()
         with _abandoning(step):
-            await execution.wait_for(execution.send(Await(*step.fence, {name: target})))
+            await _request(step, {name: target})
             await execution.wait_for_mail(Wait(Why.RUN), name)
     execution.check()
     return _ENDINGS.decode(step.receive(name))
+
+
+async def _request(step: Step, targets: dict[str, Submit | str]) -> None:
+    execution = step.execution
+    while not await execution.wait_for(execution.send(Await(*step.fence, targets))):
+        await execution.pause(Why.RUN, execution.client.clock.wall() + CLEANUP_PAUSE)
 
 
 async def map_calls(make: MakeSubmit, calls: Sequence[bytes], step: Step) -> bytes | Failure:
@@ -59,8 +69,12 @@ async def map_calls(make: MakeSubmit, calls: Sequence[bytes], step: Step) -> byt
     The endings stay mail until the step succeeds. So a replay or a retry repeats only the calls without one.
     """
     execution, mail = step.execution, step.execution.mail
-    names = [ending_name(f"{step.place}/{n}", digest_of(call)) for n, call in enumerate(calls)]
+    names = [
+        ending_name(f"{step.place}/{n}", digest_of(step.record.name, call))
+        for n, call in enumerate(calls)
+    ]
     left, open_names = deque(n for n, name in enumerate(names) if not mail.has(name)), set[str]()
+    size_bytes = sum(len(mail.oldest(name).value) for name in names if mail.has(name))
     step.save()
     with _abandoning(step):
         while left or open_names:
@@ -71,11 +85,15 @@ async def map_calls(make: MakeSubmit, calls: Sequence[bytes], step: Step) -> byt
                     for n in (left.popleft() for _ in range(min(MAP_PAGE, len(left))))
                 }
                 open_names.update(page)
-                await execution.wait_for(execution.send(Await(*step.fence, page)))
+                await _request(step, page)
             else:
                 await execution.wait_for_mail(Wait(Why.RUN), None)
-            open_names = {name for name in open_names if not mail.has(name)}
+            arrived = {name for name in open_names if mail.has(name)}
+            open_names -= arrived
+            size_bytes += sum(len(mail.oldest(name).value) for name in arrived)
+            step.check_fits(size_bytes)
     execution.check()
+    step.check_fits(size_bytes)
     execution.report(Reported(len(names), len(names)))
     outcomes = [_outcome(_ENDINGS.decode(mail.oldest(name).value)) for name in names]
     failed = [n for n, outcome in enumerate(outcomes) if isinstance(outcome, Failure)]
@@ -100,7 +118,7 @@ def _outcome(ending: Ending) -> bytes | Failure:
 def _abandoning(step: Step) -> Iterator[None]:
     try:
         yield
-    except asyncio.CancelledError:
+    except (asyncio.CancelledError, TooLargeError):
         execution = step.execution
         if not execution.has_ended:  # The replay of a halted execution still needs the runs.
             execution.send(Abandon(execution.run.seq, execution.run.token, f"{step.place}/"))

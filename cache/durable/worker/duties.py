@@ -43,7 +43,8 @@ async def tick_of(record: ScheduleRecord, spec: TaskSpec, now: float) -> SubmitT
         if missed % TICKS_PER_TURN == 0:
             await asyncio.sleep(0)
     arguments = record.arguments or spec.signature.encode((Tick(due, missed),), {}, 1024)
-    submit = spec.submit(f"{record.name}::{due.isoformat()}", arguments, is_keyed=True)
+    queue = "" if spec.queue is None else f"{spec.queue}::"
+    submit = spec.submit(f"{queue}{record.name}::{due.isoformat()}", arguments, is_keyed=True)
     return SubmitTick(record, due.timestamp(), missed, submit)
 
 

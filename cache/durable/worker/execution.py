@@ -69,6 +69,7 @@ class Evicted:
     """An outcome: the run leaves this worker's memory, and is replayed at the wall time `due`."""
 
     due: float
+    deadlines: dict[str, float]
 
 
 Outcome = bytes | Failure | Changed | Restarted | Evicted | None
@@ -137,8 +138,8 @@ class Execution:
         """The place of the step that each branch would make next."""
         self.cleanups_ahead: set[str] = set()
         """The first steps of the clean-ups that an earlier pass has begun, and this one has not reached."""
-        self.limits: dict[asyncio.Timeout, None] = {}
-        """The timeouts of the open attempts."""
+        self.limits: dict[asyncio.Timeout, str] = {}
+        """The timeouts of the open attempts, each with the place of its step."""
         self.waits: dict[Wait, None] = {}
         self.early_failure: tuple[str, Failure] | None = None
         """The first recorded step that an exception kept a replay from reaching, and that exception."""
@@ -222,7 +223,7 @@ class Execution:
             if self.is_under_way and not self.is_replaying:
                 self._cancel()
             else:  # In the middle of a replay, the body would not yet know the steps that it has to undo.
-                self.halt(Evicted(0.0))
+                self.halt(Evicted(0.0, {}))
 
     def has_missed_cleanup(self, outcome: Changed | bytes) -> bool:
         """Return whether a replay has left the clean-up that an earlier pass had begun.

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cache.cluster.scope import Scope
-from cache.durable.catalog import Catalog, backoff
+from cache.durable.catalog import Catalog
 from cache.durable.client import Client
 from cache.durable.data import holding
 from cache.durable.data.claims import Room
@@ -77,7 +77,8 @@ class Runner:
     def room(self) -> Room:
         """Return the runs that could start now."""
         room = self._room
-        threads = min(room.threads, self.threads.free_count)
+        # While steps wait for threads, a run joins their line, or it would never get one.
+        threads = min(room.threads, free if (free := self.threads.free_count) >= 0 else 1)
         room = Room(room.bodies, room.children, room.suspects, threads, dict(room.resources))
         if (monitor := self.client.monitor) is None:
             return room
@@ -179,9 +180,7 @@ class Runner:
             holding.Park(run.seq, run.token, why, None if until == math.inf else until, signals)
         )
         self._vacate(execution, has_ended=False)
-        if not (
-            execution.limits or execution.is_cancelled
-        ):  # A replay would begin their timeouts again.
+        if not execution.is_cancelled:
             self._parked[execution] = until
         if len(self._parked) > PARKED_MAX:
             oldest, due = next(iter(self._parked.items()))
@@ -191,7 +190,10 @@ class Runner:
 
     def _evict(self, execution: Execution, due: float, seen: int) -> None:
         if execution.is_idle and execution.mail.seen == seen:
-            execution.halt(Evicted(due))
+            offset = self.client.clock.wall() - self.client.loop.time()
+            ends = {place: limit.when() for limit, place in execution.limits.items()}
+            deadlines = {place: when + offset for place, when in ends.items() if when is not None}
+            execution.halt(Evicted(min([due, *deadlines.values()]), deadlines))
 
     async def resume(self, execution: Execution) -> None:
         """See `Host.resume`."""
@@ -244,22 +246,22 @@ class Runner:
                 return holding.Refuse(run.seq, run.token, difference)
             case Restarted(arguments):
                 return holding.Restart(run.seq, run.token, arguments, spec.version)
-            case Evicted(due):
-                return holding.Evict(
-                    run.seq, run.token, None if due == math.inf else due, execution.mail.seen
-                )
+            case Evicted(due, deadlines):
+                until = None if due == math.inf else due
+                return holding.Evict(run.seq, run.token, until, execution.mail.seen, deadlines)
             case Failure():
                 pause = self._pause_after(execution, outcome)
                 return holding.Fail(
                     run.seq, run.token, outcome, spec.code, pause, execution.is_cancelled
                 )
             case bytes():
-                return holding.Succeed(run.seq, run.token, outcome)
+                return holding.Succeed(run.seq, run.token, outcome, not execution.is_cancelled)
 
     def _pause_after(self, execution: Execution, failure: Failure) -> float | None:
         """Log a failure, and return the seconds before the next attempt if there is one."""
         run, spec, failures = execution.run, execution.spec, execution.run.details.failures + 1
-        if execution.is_cancelled or failure.is_final or failures > spec.retries:
+        pause = spec.pause_after(failures, self.client.rng)
+        if execution.is_cancelled or failure.is_final or pause is None:
             event = "cleanup_failed" if execution.is_cancelled else "run_failed"
             logger.error(
                 "durable.%s run=%s task=%s\n%s%s", event, run.id, run.task, failure.trace, failure
@@ -268,4 +270,4 @@ class Runner:
         logger.info(
             "durable.attempt_failed run=%s task=%s error=%s", run.id, run.task, failure.kind
         )
-        return max(backoff(spec.backoff, failures, self.client.rng), failure.retry_after)
+        return max(pause, failure.retry_after)

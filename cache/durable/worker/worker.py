@@ -166,6 +166,8 @@ class Worker:
             # Earlier news may be lost, and mail must not pass it. `Reconcile` has all sent again.
             if client.doubts != doubts:
                 found.news = []
+            if client.doubts != doubts:
+                found.news = []  # A lost look may have had earlier news. All of it comes again.
             await self._take(found)
             if is_last:
                 self._has_left.set()

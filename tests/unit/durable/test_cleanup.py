@@ -14,9 +14,11 @@ from cache.durable import (
     call_id,
     gather,
     now,
+    restart,
     signal,
     sleep,
 )
+from cache.durable.data.requests import Cancel
 from cache.errors import StorageFullError
 from tests.unit.durable.worlds import (
     busy_thread,
@@ -495,3 +497,31 @@ def test_a_clean_up_keeps_its_retries_and_can_be_retried_when_it_fails(caplog):
     assert ("cancelled", None, False) == (status.state, status.error, status.is_cleaning_up)
     assert ["o/1000001"] * 5 == attempts
     assert "durable.cleanup_failed run=o task=order" in caplog.text
+
+
+@pytest.mark.parametrize("ending", ["return", "restart"])
+def test_a_body_that_outruns_its_cancellation_still_cleans_up(ending):
+    app, calls = App("local://"), []
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+
+    @app.task
+    async def order() -> None:
+        try:
+            await do("charge")
+            await do("ship")
+        except asyncio.CancelledError:
+            await do("refund")
+            raise
+        await app._session.client.database.apply([Cancel("o")], 1.0)  # As another process would.
+        if ending == "restart":
+            await restart()
+
+    async def scenario():
+        run = await order.options(key="o").submit()
+        await wait(1)
+        return (await run.status()).state
+
+    assert ("cancelled", ["charge", "ship", "refund"]) == (simulate(app, scenario), calls)

@@ -6,10 +6,20 @@ from itertools import pairwise
 
 import pytest
 
-from cache.durable import App, AppConfig, SyncApp, TaskFailedError, UsageError, call_id, gather
+from cache.durable import (
+    App,
+    AppConfig,
+    Entity,
+    SyncApp,
+    TaskFailedError,
+    UsageError,
+    call_id,
+    gather,
+    signal,
+)
 from cache.durable.worker import children
 from cache.errors import ConfigError
-from tests.unit.durable.worlds import elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import deploy, elapsed, simulate, simulate_crashes, wait
 
 
 @pytest.fixture(autouse=True)
@@ -167,3 +177,106 @@ def test_a_call_that_is_never_awaited_fails_its_attempt(form):
 
     assert (("done", 0) if form == "right" else ("failed", 1)) == (status.state, status.failures)
     assert form == "right" or "`jobs.submit(send, …)`" in status.error
+
+
+class Account(Entity):
+    balance: int = 0
+
+    async def add(self, amount: int) -> int:
+        self.balance += amount
+        return self.balance
+
+
+@pytest.mark.parametrize("way", ["step", "run", "map"])
+@pytest.mark.parametrize("cause", ["error", "timeout"])
+def test_a_repeated_step_keeps_its_own_steps_even_as_a_run(way, cause):
+    app, attempts = App("local://"), []
+    account = app.entity(Account)["ada"]
+
+    @app.task(retries=0, concurrency=5 if way == "run" else None)
+    async def fulfil(cents: int) -> None:
+        await account.add(-cents)
+        attempts.append(call_id())
+        if len(attempts) < 3:
+            await wait(60 * (cause == "timeout"))
+            raise OSError("the carrier is down")
+
+    @app.task(timeout=30)
+    async def order() -> None:
+        await (fulfil.map([100]) if way == "map" else fulfil(100))
+
+    async def scenario():
+        await (await order.submit()).result()
+        return await account.add(0)
+
+    assert (-100, 3, 1) == (simulate(app, scenario), len(attempts), len(set(attempts)))
+
+
+def test_a_retry_with_another_task_does_not_get_the_results_of_the_first():
+    app, names = App("local://"), ["net"]
+    tasks = {
+        "net": app.task(lambda number: f"net {1 / number}", name="net", retries=0),
+        "gross": app.task(lambda number: f"gross {number}", name="gross"),
+    }
+
+    @app.task(retries=1)
+    async def flow() -> list[str]:
+        return await tasks[names.pop() if names else "gross"].map([1, 0])
+
+    async def scenario():
+        return await (await flow.submit()).result()
+
+    assert ["gross 1", "gross 0"] == simulate(app, scenario)
+
+
+def test_a_map_stops_when_its_results_exceed_their_limit():
+    app = App("local://", AppConfig(run_bytes_max=10_000))
+    render = app.task(lambda size: bytes(size), name="render")  # noqa: PLW0108
+
+    @app.task
+    async def flow() -> None:
+        await render.map([1000] * 100)
+
+    async def scenario():
+        with pytest.raises(TaskFailedError, match="run_bytes_max"):
+            await (await flow.submit()).result()
+        return (await app.counts())["render"]["done"]
+
+    assert simulate(app, scenario) < 20
+
+
+def test_a_workflow_that_continues_after_a_wait_uses_none_of_its_rate():
+    app = App("local://")
+
+    @app.task(rate="1/minute")
+    async def order() -> None:
+        await signal("go")
+
+    async def scenario():
+        runs = [await order.submit() for _ in range(5)]
+        await wait(300)
+        await deploy(app, app)
+        await runs[-1].send("go")
+        await runs[-1].result()
+        return elapsed()
+
+    assert 300 == simulate(app, scenario)
+
+
+def test_a_run_that_leaves_memory_keeps_its_timeout(monkeypatch):
+    monkeypatch.setattr("cache.durable.worker.runner.PARKED_MAX", 2)
+    app = App("local://")
+
+    @app.task(timeout=60, retries=0)
+    async def order() -> None:
+        await signal("go")
+
+    async def scenario():
+        for _ in range(10):
+            await order.submit()
+        await wait(59)
+        in_memory = len(app._worker.runner.executions)
+        await wait(2)
+        return in_memory, await app.counts()
+
+    assert (2, {"order": {"failed": 10}}) == simulate(app, scenario)
