@@ -71,6 +71,8 @@ def load_app(_: object, __: object, name: str) -> App:
     previous = IS_INSPECTED.set(True)
     try:
         app = getattr(importlib.import_module(module), attribute or "app", None)
+        if (django := sys.modules.get("django.apps")) is not None and django.apps.ready:
+            importlib.import_module("django.utils.module_loading").autodiscover_modules("tasks")
     except ConfigError as error:  # It names its own remedy.
         fail(f"cannot import {module}: {error}", USAGE)
     except (ImportError, ValueError) as error:
@@ -332,7 +334,7 @@ def _change_selected(
 
     async def change_all() -> int:
         states: Sequence[Any] = [given["state"]] if given["state"] else change.states
-        selections = [app.runs(**given | {"state": state}) for state in states]
+        selections = [app.runs(**given | {"state": state}, all=is_all) for state in states]
         return sum([await getattr(one, change.method)() for one in selections])
 
     return _say_count(on_app(app, change_all), change)

@@ -332,6 +332,7 @@ class App:
         key: str | None = None,
         since: datetime | float | None = None,
         until: datetime | float | None = None,
+        all: bool = False,  # noqa: A002  # As on the command line.
     ) -> Runs:
         """Select runs, to list, cancel, retry or purge them: `await app.runs(state="failed").retry()`.
 
@@ -341,8 +342,11 @@ class App:
             key: the beginning of their key or id.
             since: the earliest time of their submission.
             until: the time before which they were submitted.
+            all: allows a change without any condition, which may otherwise come from a missing value.
         """
-        return Runs(self._session, task=task, state=state, key=key, since=since, until=until)
+        return Runs(
+            self._session, task=task, state=state, key=key, since=since, until=until, is_all=all
+        )
 
     async def counts(self) -> dict[str, dict[str, int]]:
         """Return the number of runs by task and state. The app need not be running."""

@@ -14,7 +14,7 @@ from cache.durable.config import NAME_LENGTH_MAX, check_name
 from cache.durable.data.queries import FindEntities
 from cache.durable.data.rows import StepKind, Why
 from cache.durable.errors import KeyConflictError
-from cache.durable.frames import CURRENT, Turn, check_may_await_run, turn_error
+from cache.durable.frames import CURRENT, Turn, check_may_await_run, must_await, turn_error
 from cache.durable.runs import PAGE_MAX
 from cache.durable.session import Session
 from cache.durable.tasks import Task
@@ -187,7 +187,10 @@ class _Reference:
                 f"{self._kind}.{method} is not a public async method; a reference reaches an entity's state"
                 " only through those"
             )
-        return functools.partial(self._call, self.id, method)
+        call = functools.partial(self._call, self.id, method)
+        if CURRENT.get() is None:
+            return call  # Frameworks must see an async function.
+        return lambda *args, **kwargs: must_await(call(*args, **kwargs), f"{self._kind}.{method}")
 
 
 def _run_key(entity: str, key: str) -> str:

@@ -60,4 +60,4 @@ class TurnLostError(UnavailableError):
 
 def is_final(error: Exception) -> bool:
     """Return whether another attempt would fail in the same way."""
-    return isinstance(error, (Fatal, CodecError, UsageError, KeyConflictError))
+    return isinstance(error, (Fatal, CodecError, UsageError, KeyConflictError, RunCancelledError))

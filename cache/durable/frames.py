@@ -22,10 +22,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Reporter(Protocol):
-    """The execution of a run, as any of its threads may use it."""
+    """The execution of a run."""
 
     def report(self, progress: Reported) -> None:
-        """Let the run show this progress."""
+        """Let the run show this progress. Any thread may call this."""
+        ...
+
+    def leave_thread(self, task: str, ended: asyncio.Future[Any]) -> None:
+        """Note a thread of a blocking task that runs on after its cancellation."""
         ...
 
 
@@ -48,9 +52,16 @@ class Frame:
             text = next(iter(self.calls.values()))
             for call in self.calls:
                 call.close()
+            task = text.partition(".")[0]
+            blocking = (
+                f"jobs.submit({task}, …)"
+                if text in (task, f"{task}.submit")
+                else f"jobs.call({text}, …)"
+            )
+            other = f", or in code without async `{blocking}`" * isinstance(self, Stepless)
             raise UsageError(
                 f"{name} has called {text}(…) without awaiting it, so nothing happened; write `await"
-                f" {text}(…)`, or in code without async `jobs.submit({text.partition('.')[0]}, …)`"
+                f" {text}(…)`{other}"
             )
 
     def _forget_begun(self) -> int:
@@ -90,7 +101,7 @@ def must_await(call: C, text: str) -> C:
 
 
 class _Awaited:
-    """An async method of a task, whose calls inside a run go through `must_await`."""
+    """An async method of a task or a run, whose calls inside a run go through `must_await`."""
 
     def __init__(self, method: Any) -> None:
         self._method = method
@@ -99,7 +110,9 @@ class _Awaited:
         bound = self._method.__get__(task, owner)
         if task is None or CURRENT.get() is None:
             return bound  # Frameworks must see an async function.
-        return functools.partial(_call_awaited, bound, f"{task.name}.{bound.__name__}")
+        return functools.partial(
+            _call_awaited, bound, f"{getattr(task, 'name', 'run')}.{bound.__name__}"
+        )
 
 
 def _call_awaited(method: Any, text: str, /, *args: object, **kwargs: object) -> Any:
@@ -107,8 +120,14 @@ def _call_awaited(method: Any, text: str, /, *args: object, **kwargs: object) ->
 
 
 def awaited(method: F) -> F:
-    """Mark an async method of a task whose call must not be forgotten."""
+    """Mark an async method whose call must not be forgotten."""
     return cast(F, _Awaited(method))
+
+
+def awaited_step(function: F) -> F:
+    """Mark an async function whose call must not be forgotten."""
+    call = functools.partial(_call_awaited, function, function.__name__)
+    return cast(F, functools.wraps(function)(call))
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from cache.durable.catalog import Catalog
 from cache.durable.data.queries import Names
 from cache.durable.data.rows import lane_of
+from cache.errors import CodecError
 
 
 def mismatches(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
@@ -50,3 +51,19 @@ def mismatches(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
                     f" renamed, write app.entity(…, name={kind!r})"
                 ),
             )
+    yield from _stranded_schedules(catalog, names)
+
+
+def _stranded_schedules(catalog: Catalog, names: Names) -> Iterator[tuple[str, str]]:
+    """Yield one mismatch for each task and cause, however many schedules have it."""
+    first: dict[str, str] = {}
+    for record in names.schedules:
+        if (spec := catalog.tasks.get(record.task)) is None:
+            first.setdefault(f"this code lacks its task {record.task}", record.name)
+            continue
+        try:
+            spec.signature.decode(record.arguments or b"")
+        except CodecError as error:
+            first.setdefault(str(error), record.name)
+    for cause, name in first.items():
+        yield "stranded_schedule", f"the schedule {name} cannot tick here: {cause}; add it again"

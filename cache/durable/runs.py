@@ -18,7 +18,7 @@ from cache.durable.data.requests import Cancel, Once, Purge, Retry, Send, receip
 from cache.durable.data.rows import RunState, StepKind
 from cache.durable.data.tables import unknown_run
 from cache.durable.errors import UnknownRunError, UsageError
-from cache.durable.frames import check_may_await_run
+from cache.durable.frames import awaited, check_may_await_run
 from cache.durable.session import Session
 from cache.durable.statuses import RunStatus, statuses_of
 from cache.durable.values import PLAIN, Codec, digest_of
@@ -78,6 +78,7 @@ class Run(Generic[R]):
             raise unknown_run(self.id)
         return found[0]
 
+    @awaited
     async def send(self, name: str, value: object = None) -> bool:
         """Store a signal for `signal(name)`; return False if the run is done or cancelled.
 
@@ -91,6 +92,7 @@ class Run(Generic[R]):
             f"send {name}", Send(self.id, name, encoded, config.run_bytes_max)
         )
 
+    @awaited
     async def cancel(self) -> bool:
         """Cancel the run; return False if it had ended before.
 
@@ -99,6 +101,7 @@ class Run(Generic[R]):
         """
         return await self._change("cancel", Cancel(self.id))
 
+    @awaited
     async def retry(self) -> bool:
         """Continue a failed or changed run, which keeps its successful steps; return False for other runs.
 
@@ -141,12 +144,13 @@ class Runs:
         key: str | None = None,
         since: datetime | float | None = None,
         until: datetime | float | None = None,
+        is_all: bool = False,
     ) -> None:
         states = [one.value for one in RunState]
         require(
             state is None or state in states, "state", state, f"must be one of {', '.join(states)}"
         )
-        self._session = session
+        self._session, self._is_all = session, is_all
         self._query = FindRuns(
             PAGE_MAX,
             None if task is None else check_name("task", task),
@@ -192,6 +196,10 @@ class Runs:
     async def _change_all(
         self, kind: Callable[[str], Change], query: FindRuns, *, with_steps: bool = True
     ) -> int:
+        if not (self._is_all or self._query != FindRuns(PAGE_MAX)):
+            raise ConfigError(
+                "this would change every run; give a condition, or write app.runs(all=True)"
+            )
         count = 0
         async with self._session.visit() as client:
             async for page in pages_of(client, query):

@@ -45,6 +45,7 @@ class Schedules:
         """
         require(isinstance(task, BaseTask), "task", task, "must be declared with @app.task")
         require(isinstance(args, list | tuple), "args", args, "must be a list or a tuple")
+        task._require_no_options(may_direct=False)
         schedule, limit = Schedule.parse(when, tz), self._session.config.payload_bytes_max
         arguments = task._spec.signature.encode(tuple(args), kwargs or {}, limit)
         record = ScheduleRecord(

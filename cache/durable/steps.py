@@ -9,6 +9,7 @@ import enum
 import math
 from collections.abc import Coroutine
 from datetime import UTC, datetime
+from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, NoReturn, TypeVar, overload
 
@@ -17,7 +18,7 @@ from cache.durable.config import Duration, check_name, instant, seconds
 from cache.durable.data.rows import Reported, StepKind, Why
 from cache.durable.entities import TASK_MARK
 from cache.durable.errors import UsageError
-from cache.durable.frames import CURRENT, Frame, own_call_id
+from cache.durable.frames import CURRENT, Frame, awaited_step, own_call_id
 from cache.durable.values import Failure, message_of
 from cache.durable.worker.branch import decode_result, require_branch
 from cache.durable.worker.execution import Restarted, Wait
@@ -67,6 +68,7 @@ def version() -> int:
     return _frame("version").version
 
 
+@awaited_step
 async def now() -> datetime:
     """Return the current time in UTC. It is recorded, so a replay gets the same time."""
 
@@ -87,12 +89,18 @@ def progress(done: float, total: float | None = None, text: str = "") -> None:
     """
     given: dict[str, object] = {"done": done, "total": total or 0}
     for name, value in given.items():
-        require(isinstance(value, Real) and math.isfinite(value), name, value, "must be a number")
+        require(
+            isinstance(value, Real | Decimal) and math.isfinite(value),
+            name,
+            value,
+            "must be a number",
+        )
     if (frame := CURRENT.get()) is not None and frame.reporter is not None:
         whole = None if total is None else float(total)
         frame.reporter.report(Reported(float(done), whole, message_of(Exception(text))))
 
 
+@awaited_step
 async def sleep(duration: Duration | datetime) -> None:
     """Sleep without holding a slot: for a time, or until a `datetime` with a time zone.
 
@@ -117,6 +125,7 @@ async def signal(name: str, kind: type[T], *, timeout: Duration | None = None) -
 async def signal(name: str, kind: type[T], *, timeout: Duration, default: D) -> T | D: ...
 @overload
 async def signal(name: str, *, timeout: Duration | None = None, default: object = ...) -> Any: ...
+@awaited_step
 async def signal(
     name: str, kind: Any = Any, *, timeout: Duration | None = None, default: object = _MISSING
 ) -> Any:
@@ -171,6 +180,7 @@ async def signal(
     raise late()
 
 
+@awaited_step
 async def gather(*coroutines: Coroutine[Any, Any, T]) -> list[T]:
     """Run coroutines concurrently, and return their results in order. Each may make steps.
 
@@ -188,6 +198,7 @@ async def gather(*coroutines: Coroutine[Any, Any, T]) -> list[T]:
                 coroutine.close()
 
 
+@awaited_step
 async def restart(*args: object, **kwargs: object) -> NoReturn:
     """End this pass, and begin the run again with new arguments and no recorded steps.
 

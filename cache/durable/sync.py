@@ -6,7 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
 
 from cache.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
 from cache.durable.app import App
@@ -125,6 +125,13 @@ class SyncApp:
         Raises:
             WrongLoopError: this thread runs an event loop. Await the function there.
         """
+        if (
+            isinstance(task := getattr(function, "__self__", None), BaseTask)
+            and function == task.submit
+        ):
+            return cast(
+                R, self.submit(task, *args, **kwargs)._run
+            )  # It must wait for a commit too.
         loop = self._loop()
         check_may_wait(loop)
         return self.app._wait_for(submit(loop, lambda: function(*args, **kwargs)))

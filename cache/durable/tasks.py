@@ -163,7 +163,7 @@ class BaseTask(Generic[P, R]):
         """Call the task once for each item, in runs of their own on all workers; return the results in order.
 
         It is one step of a workflow, whatever the number of items. All calls run to their end, and then the
-        first one's exception is raised. A retry of the workflow repeats only those that failed.
+        first one's exception is raised, or the first `Fatal`. A retry repeats only those that failed.
         """
         branch, calls = require_branch("map", "submit for each item"), list[bytes]()
         self._require_no_options(may_direct=True)

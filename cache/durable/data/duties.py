@@ -9,9 +9,10 @@ from zoneinfo import ZoneInfo
 from msgspec.structs import replace
 
 from cache.durable.cron import Schedule
+from cache.durable.data import transitions
 from cache.durable.data.operation import Operation
 from cache.durable.data.requests import Submit
-from cache.durable.data.rows import ScheduleRecord
+from cache.durable.data.rows import RunState, ScheduleRecord
 from cache.durable.data.tables import Tables, encode
 from cache.durable.errors import FencedError
 from cache.errors import ConfigError
@@ -72,7 +73,10 @@ class AddSchedule(Operation[None], frozen=True):
 
     def apply(self, tables: Tables) -> None:
         """See `Operation.apply`."""
-        _require_added(_find(tables, self.record.name))
+        _require_added(known := _find(tables, self.record.name))
+        tick = None if known is None else tables.by_id(known.run)
+        if tick is not None and tick.state is RunState.CHANGED:
+            transitions.cancel(tables, tick)  # It would hold up the schedule that replaces its own.
         declare_schedules(tables, [self.record])
 
 

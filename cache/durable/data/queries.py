@@ -217,6 +217,8 @@ class Names(msgspec.Struct, frozen=True, array_like=True):
     lanes: list[str]
     kinds: list[str]
     """Those of the stored entities."""
+    schedules: list[ScheduleRecord]
+    """Those that were added at run time."""
     workers: dict[str, Offer]
 
 
@@ -229,4 +231,7 @@ class ReadNames(Query[Names], frozen=True):
         while found := FindEntities("", after, 1).apply(tables):
             kinds.append(found[0].partition("/")[0])
             after = f"{kinds[-1]}/{LAST}"
-        return Names([lane for lane, _ in tables.lanes()], kinds, tables.workers())
+        added = [
+            one for one in tables.schedules("1 = 1 ORDER BY name") if one.arguments is not None
+        ]
+        return Names([lane for lane, _ in tables.lanes()], kinds, added, tables.workers())

@@ -168,6 +168,7 @@ def revive(tables: Tables, run: Row) -> None:
     details = run.details
     reopen(tables, run)
     tables.history_bytes -= details.size
+    details.progress = None
     run.kept, details.size, details.failures, details.crashes = Kept.ALWAYS, 0, 0, 0
     if details.is_cancelled:
         run.state, details.failure = RunState.CANCELLED, None

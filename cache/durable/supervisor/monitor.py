@@ -121,9 +121,14 @@ class Monitor:
 
     def _leave_if_spent(self, limit: int) -> None:
         if not self._is_spent and (size := resident_bytes(os.getpid())) > RECYCLED_SHARE * limit:
-            self._is_spent = True
             text = "durable.process_recycled pid=%d: it keeps %d MiB between tasks, close to --memory-max"
             logger.info(text, os.getpid(), size >> 20)
+            self.recycle()
+
+    def recycle(self) -> None:
+        """Let this process finish its runs and exit, so that the supervisor replaces it."""
+        if not self._is_spent:
+            self._is_spent = True
             os.kill(os.getpid(), signal.SIGTERM)
 
 

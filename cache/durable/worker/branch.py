@@ -243,6 +243,8 @@ class Branch(Frame):
             execution.steps.has_below(place) and not record.run
         ):
             await self._hold()  # A step that has recorded steps of its own is replayed.
+        if execution.is_cleanup and record.kind in (StepKind.CALL, StepKind.TURN):
+            await execution.join_threads()
         await execution.settle()
         await execution.resume()
         await self._keep_previous_failure()

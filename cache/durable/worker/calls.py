@@ -70,7 +70,9 @@ async def call_function(
             context = contextvars.copy_context()
             frame = Stepless(frame.call_id, frame.token, frame.version, frame.reporter)
             context.run(CURRENT.set, frame)
-            result = await threads.call(partial(spec.function, *args, **kwargs), context)
+            assert frame.reporter is not None, "only a run calls a blocking task"
+            on_left = partial(frame.reporter.leave_thread, spec.name)
+            result = await threads.call(partial(spec.function, *args, **kwargs), context, on_left)
     except SystemExit as error:  # It would stop the event loop.
         raise RuntimeError(f"{spec.name} called sys.exit({error.code!r})") from error
     except asyncio.CancelledError as error:

@@ -100,7 +100,9 @@ async def map_calls(make: MakeSubmit, calls: Sequence[bytes], step: Step) -> byt
     for number in failed:
         step.receive(names[number])
     if failed:
-        return outcomes[failed[0]]
+        # A retry of the workflow must not repeat a call that forbids it.
+        errors = [one for one in outcomes if isinstance(one, Failure)]
+        return next((one for one in errors if one.is_final), errors[0])
     step.clears = True
     for name in names:
         mail.take(name)

@@ -30,8 +30,11 @@ from cache.durable.values import Failure
 from cache.durable.worker.records import Mailbox, Steps
 from cache.durable.worker.threads import Threads
 from cache.errors import ClosedError
+from cache.logs import GuardedLogger
 
 # Any: the results of the application's functions, in this whole module.
+
+logger = GuardedLogger(__name__)
 
 T = TypeVar("T")
 
@@ -149,6 +152,7 @@ class Execution:
         self.is_parked = self.has_ended = False
         self.is_cancelled = run.details.is_cancelled
         self._task: asyncio.Task[Any] | None = None
+        self._threads: list[asyncio.Future[Any]] = []
         self._active_count = 1
         """Branches that neither wait nor have ended."""
         self._resuming: asyncio.Lock | None = None
@@ -207,6 +211,25 @@ class Execution:
         """See `Reporter.report`."""
         self.progress = progress
         self.host.note_soon()
+
+    def leave_thread(self, task: str, ended: asyncio.Future[Any]) -> None:
+        """See `Reporter.leave_thread`."""
+        self._threads.append(ended)
+        self.client.loop.call_later(self.config.cleanup_timeout, self._check_thread, task, ended)
+
+    def _check_thread(self, task: str, ended: asyncio.Future[Any]) -> None:
+        if not ended.done():
+            logger.warning(
+                "durable.thread_abandoned task=%s: it runs on, and keeps its thread", task
+            )
+            if self.client.monitor is not None and self.is_cancelled:
+                self.client.monitor.recycle()
+
+    async def join_threads(self) -> None:
+        """Give the cancelled blocking steps time to end, so that a clean-up does not overtake them."""
+        if threads := [one for one in self._threads if not one.done()]:
+            await asyncio.wait(threads, timeout=self.config.cleanup_timeout)
+        self._threads.clear()
 
     def check(self) -> None:
         """Raise `CancelledError` if this execution must not continue."""

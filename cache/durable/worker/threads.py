@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 
 R = TypeVar("R")
 
+OnLeft = Callable[[asyncio.Future[None]], None]
+
 StartThread = Callable[[Callable[[], None]], None]
 
 
@@ -42,15 +44,20 @@ class Threads:
         self._free_threads.release()
         self._on_free()
 
-    async def call(self, function: Callable[[], R], context: Context) -> R:
-        """Return the result of `function`. After a cancellation its thread runs on, and stays reserved."""
+    async def call(self, function: Callable[[], R], context: Context, on_left: OnLeft) -> R:
+        """Return the result of `function`. After a cancellation its thread runs on, and stays reserved.
+
+        `on_left` then gets a future that is done when the thread is.
+        """
         loop = asyncio.get_running_loop()
         outcome: asyncio.Future[R] = loop.create_future()
+        ended: asyncio.Future[None] = loop.create_future()
 
         def end(settle: Callable[[Any], None], value: object) -> None:  # Any: a result or an error
             self._release()
             if not outcome.cancelled():
                 settle(value)
+            ended.set_result(None)
 
         def run() -> None:
             try:
@@ -71,7 +78,11 @@ class Threads:
         except RuntimeError:
             self._release()
             raise
-        return await outcome
+        try:
+            return await outcome
+        except asyncio.CancelledError:
+            on_left(ended)
+            raise
 
 
 def start_thread(function: Callable[[], None]) -> None:

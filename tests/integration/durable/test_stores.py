@@ -238,7 +238,7 @@ async def test_searches_and_bulk_changes(shop):
     assert 2 == await shop.app.runs(state="failed").retry()
     assert ["A", "B"] == [await shop.app.run(f"bad-{what}").result() for what in "ab"]
     assert 2 == await shop.app.runs(task="rated").cancel()
-    assert 4 == await shop.app.runs().purge()
+    assert 4 == await shop.app.runs(all=True).purge()
     assert {} == await shop.app.counts()
 
 

@@ -11,6 +11,7 @@ from cache.durable import (
     AppConfig,
     Entity,
     RunCancelledError,
+    SyncApp,
     call_id,
     gather,
     now,
@@ -525,3 +526,34 @@ def test_a_body_that_outruns_its_cancellation_still_cleans_up(ending):
         return (await run.status()).state
 
     assert ("cancelled", ["charge", "ship", "refund"]) == (simulate(app, scenario), calls)
+
+
+def test_a_clean_up_does_not_overtake_a_blocking_step():
+    app, calls = App("local://"), []
+
+    @app.task
+    def charge() -> None:
+        SyncApp(app).call(wait, 5)
+        calls.append("charged")
+
+    @app.task
+    def refund() -> None:
+        calls.append("refunded")
+
+    @app.task
+    async def order() -> None:
+        try:
+            await charge.step()
+        except asyncio.CancelledError:
+            await refund.step()
+            raise
+
+    async def scenario():
+        run = await order.submit()
+        await wait(1)
+        await run.cancel()
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["charged", "refunded"] == calls

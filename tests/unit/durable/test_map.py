@@ -10,6 +10,7 @@ from cache.durable import (
     App,
     AppConfig,
     Entity,
+    Fatal,
     SyncApp,
     TaskFailedError,
     UsageError,
@@ -153,7 +154,7 @@ def test_a_bad_rate_is_refused(rate):
         App("local://").task(wait, rate=rate)
 
 
-@pytest.mark.parametrize("form", ["submit", "call", "async", "right"])
+@pytest.mark.parametrize("form", ["submit", "call", "async", "signal", "right"])
 def test_a_call_that_is_never_awaited_fails_its_attempt(form):
     app = App("local://")
 
@@ -164,9 +165,9 @@ def test_a_call_that_is_never_awaited_fails_its_attempt(form):
         {"submit": send.submit, "call": send, "right": lambda: SyncApp(app).submit(send)}[form]()
 
     async def forget() -> None:
-        send.submit()
+        (send.submit if form == "async" else lambda: signal("approved"))()
 
-    parent = app.task(forget if form == "async" else sign_up)
+    parent = app.task(forget if form in ("async", "signal") else sign_up)
 
     async def scenario():
         run = await parent.submit()
@@ -176,7 +177,8 @@ def test_a_call_that_is_never_awaited_fails_its_attempt(form):
     status = simulate(app, scenario)
 
     assert (("done", 0) if form == "right" else ("failed", 1)) == (status.state, status.failures)
-    assert form == "right" or "`jobs.submit(send, …)`" in status.error
+    assert form == "right" or "without awaiting it" in status.error
+    assert (form in ("submit", "call")) == ("`jobs.submit(send, …)`" in (status.error or ""))
 
 
 class Account(Entity):
@@ -280,3 +282,24 @@ def test_a_run_that_leaves_memory_keeps_its_timeout(monkeypatch):
         return in_memory, await app.counts()
 
     assert (2, {"order": {"failed": 10}}) == simulate(app, scenario)
+
+
+@pytest.mark.parametrize("cause", ["cancelled", "fatal"])
+def test_a_retry_of_the_workflow_does_not_repeat_an_item_that_was_stopped(cause):
+    async def work(number, attempt):
+        assert number or cause == "cancelled"
+        await wait(10)
+        if number and cause == "fatal":
+            raise Fatal("declined")
+
+    app, flow, calls = squares(work)
+
+    async def scenario():
+        run = await flow.submit(2)
+        await wait(1)
+        if cause == "cancelled":
+            await app.runs(task="square").cancel()
+        await wait(600)
+        return (await run.status()).state
+
+    assert ("failed", [1, 1]) == (simulate(app, scenario), list(calls.values()))

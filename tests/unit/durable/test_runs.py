@@ -74,7 +74,9 @@ def test_bulk_changes_reach_all_pages_and_only_their_runs(monkeypatch):
         await wait(1)
         counts = [await app.runs(task="send").retry(), await app.runs(task="order").purge()]
         await wait(1)
-        counts += [await app.runs().cancel()]
+        with pytest.raises(ConfigError, match="every run"):
+            await app.runs(key=None).cancel()
+        counts += [await app.runs(all=True).cancel()]
         await wait(1)
         return counts, await app.runs(state="cancelled").purge(), await app.counts()
 

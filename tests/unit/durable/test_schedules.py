@@ -396,3 +396,24 @@ def test_a_run_and_a_sleep_end_at_a_local_time_after_a_change_of_clocks():
     simulate(app, scenario)
 
     assert [7, 8] == [round(one.hour + one.minute / 60) for one in times]
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"), [("digest", "no parameter user"), ("new", "lacks its task")]
+)
+def test_an_added_schedule_that_a_deploy_strands_is_reported_and_can_be_replaced(name, cause):
+    old, new, calls = App("local://"), App("local://"), []
+    before = old.task(lambda user: None, name="digest")
+    after = new.task(lambda to: calls.append(to), name=name)  # noqa: PLW0108
+
+    async def scenario():
+        await old.schedules.add("ada", "@hourly", before, ["ada"])
+        await deploy(old, new)
+        (difference,) = await new.check()
+        await wait(HOUR)
+        await new.schedules.add("ada", "@hourly", after, ["ada"])
+        await wait(HOUR)
+        return difference.text
+
+    assert cause in simulate(old, scenario)
+    assert {"ada"} == set(calls)
