@@ -104,7 +104,7 @@ class Board:
             raise ConfigError("`before` must be the `next` of the previous page")
         found: dict[int, RunStatus] = {}
         for more in ({"task": text[:256]}, {"key": text}) if text else ({},):
-            runs = Runs(self._session, **given | more)
+            runs = Runs(self._session, is_all=False, **given | more)
             for run in await runs.list(PAGE + 1, before=int(before) if before else None):
                 found[run.number] = run
         numbers = sorted(found, reverse=True)

@@ -160,13 +160,8 @@ def _record(tables: Tables, run: Row, place: str, record: StepRecord) -> None:
     if not run.details.has_steps or (is_doubted and record.has_ended):
         run.details.has_steps = True
         if record.has_ended:
-            _forgive(run)
+            transitions.forgive(run)
         tables.put(run)
-
-
-def _forgive(run: Row) -> None:
-    run.details.crashes = 0
-    transitions.change_lane(run, is_suspect=False)
 
 
 class Note(Held[None], frozen=True):
@@ -297,7 +292,7 @@ class Fail(Held[None], frozen=True):
         run = self.run(tables)
         if run.details.is_cancelled and not self.is_cleanup:
             return give_back(tables, run)
-        _forgive(run)
+        transitions.forgive(run)
         run.details.failures += 1
         run.details.failure, run.details.code = self.failure, self.code
         if self.pause is None:
@@ -322,7 +317,7 @@ class Restart(Held[None], frozen=True):
         transitions.abandon(tables, run)
         tables.write("DELETE FROM jobs_steps WHERE run = ?", (self.seq,))
         _clear_endings(tables, self.seq, "")
-        _forgive(run)
+        transitions.forgive(run)
         run.details.has_steps, run.details.failures = False, 0
         run.details.generation += 1
         transitions.change_lane(run, version=self.version)
@@ -342,7 +337,7 @@ class Refuse(Held[None], frozen=True):
             return give_back(tables, run)
         unfit = {run.worker, *lane_of(run.lane).unfit}
         transitions.change_lane(run, unfit=tuple(one for one in tables.workers() if one in unfit))
-        _forgive(run)
+        transitions.forgive(run)
         transitions.release(run, run.submitted)
         run.details.difference = self.difference
         if not run.details.is_cancelled:

@@ -45,6 +45,12 @@ def change_lane(run: Row, **fields: object) -> None:
         run.lane = replace(lane, **fields).encode()
 
 
+def forgive(run: Row) -> None:
+    """Forget the crashes of a run that has made progress."""
+    run.details.crashes = 0
+    change_lane(run, is_suspect=False)
+
+
 def release(run: Row, due: float | None, why: Why = Why.QUEUE, *, is_resumed: bool = False) -> None:
     """Take a run out of its worker. Any worker may claim it at `due`."""
     run.worker, run.activity, run.due = None, Activity.NONE, due
@@ -130,6 +136,7 @@ def _announce(tables: Tables, run: Row, state: RunState, result: bytes | None) -
     for seq, name in tables.read("SELECT run, name FROM jobs_awaits WHERE target = ?", (run.seq,)):
         if seq != run.seq and (waiter := tables.by_seq(seq)) is not None:
             post(tables, waiter, name, ending)
+            forgive(waiter)
             tables.put(waiter)
     tables.write("DELETE FROM jobs_awaits WHERE target = ?", (run.seq,))
 

@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from cache import forks
 from cache.durable.catalog import TaskSpec
 from cache.durable.data.claims import Room
 from cache.durable.data.kills import Culprit
@@ -52,6 +53,12 @@ class Monitor:
         self._link, self._memory_bytes_max = link, memory_bytes_max
         self._lock, self._numbers = threading.RLock(), itertools.count()
         self._is_spent = False
+        forks.watch(self, Monitor._forked)
+
+    def _forked(self) -> None:
+        """A task's own child reports nothing. Another thread may have held the lock."""
+        self._lock = threading.RLock()
+        self._link.close()
 
     def send(self, report: Report) -> None:
         """Write a report, from any thread."""

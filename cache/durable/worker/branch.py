@@ -10,6 +10,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
+from msgspec.structs import replace
 from xxhash import xxh3_128_hexdigest
 
 from cache.durable.catalog import TaskSpec
@@ -22,7 +23,7 @@ from cache.durable.values import PACKAGE, Failure, digest_of, message_of, outage
 from cache.durable.worker.calls import attempt_task
 from cache.durable.worker.execution import Changed, Execution, Mode, Outcome, Restarted, Wait
 from cache.durable.worker.step import Step
-from cache.errors import CodecError
+from cache.errors import CodecError, CorruptStorageError
 
 # Any: the results of the application's functions, in this whole module.
 
@@ -45,6 +46,14 @@ never returns to its caller, and its result must be checked too.
 
 async def execute(execution: Execution) -> Outcome:
     """Run the body of an execution in the current task."""
+    run = execution.run
+    if not run.details.generation and run.details.digest != digest_of(
+        run.task, execution.arguments
+    ):
+        damage = CorruptStorageError(
+            f"the stored arguments of run {run.id} are damaged; submit it again"
+        )
+        return replace(Failure.of(damage), is_final=True)
     try:
         args, kwargs = execution.spec.signature.decode(execution.arguments)
     except CodecError as error:
@@ -424,6 +433,8 @@ class Branch(Frame):
                 execution.next_places.discard(body.next_place)
         # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
         if execution.mode is not mode and self._task.cancelling() > requests:
+            if isinstance(outcome, Failure):
+                execution.cleanup_failure = outcome
             raise asyncio.CancelledError
         self._check_in_time()
         return outcome
@@ -436,7 +447,7 @@ class Branch(Frame):
             record.result = b""
             execution.save(place, record)
         errors: dict[int, Exception | SystemExit] = {}
-        left = len(coroutines)
+        left, mode = len(coroutines), execution.mode
         # The branches begin only in the next turn of the event loop.
         execution.next_places.update(f"{place}/{number}/1" for number in range(left))
 
@@ -450,6 +461,8 @@ class Branch(Frame):
                 return await coroutines[number]
             except (Exception, SystemExit) as error:  # noqa: BLE001  # The parent raises it.
                 errors[number] = error
+                if execution.mode is not mode and isinstance(error, Exception):
+                    execution.cleanup_failure = Failure.of(error)
                 if execution.mode is Mode.REPLAY and isinstance(error, Exception):
                     execution.note_failure(branch.next_place, Failure.of(error))
             finally:  # A gather records no outcome, so a replay would repeat the interrupted step.

@@ -146,6 +146,8 @@ class Execution:
         self.waits: dict[Wait, None] = {}
         self.early_failure: tuple[str, Failure] | None = None
         """The first recorded step that an exception kept a replay from reaching, and that exception."""
+        self.cleanup_failure: Failure | None = None
+        """The error of a cancelled step or branch. Its caller gets only the cancellation."""
         self.progress: Reported | None = run.details.progress
         self.step = ""
         """The name of the latest step that has begun, unless it has ended."""
@@ -196,6 +198,8 @@ class Execution:
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
         self._task = None
+        if isinstance(outcome, bytes) and self.cleanup_failure is not None:
+            outcome = self.cleanup_failure
         self.halt(None if self.client.is_closed else outcome)
 
     def halt(self, outcome: Outcome = None) -> None:

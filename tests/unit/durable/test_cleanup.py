@@ -557,3 +557,38 @@ def test_a_clean_up_does_not_overtake_a_blocking_step():
     simulate(app, scenario)
 
     assert ["charged", "refunded"] == calls
+
+
+@pytest.mark.parametrize("where", ["step", "branch"])
+def test_a_clean_up_that_fails_further_down_fails_its_run_too(where):
+    app, attempts = App("local://"), []
+
+    @app.task(retries=0)
+    async def refund() -> None:
+        attempts.append(call_id())
+        assert len(attempts) > 1
+
+    async def pay() -> None:
+        await now()
+        try:
+            await signal("go")
+        except asyncio.CancelledError:
+            await refund()
+            raise
+
+    pay_step = app.task(pay)
+
+    @app.task
+    async def order() -> None:
+        await (pay_step() if where == "step" else gather(pay()))
+
+    async def scenario():
+        run, states = await order.submit(), []
+        for change in (run.cancel, run.retry):
+            await wait(1)
+            assert await change()
+            await wait(60)
+            states.append((await run.status()).state)
+        return states
+
+    assert (["failed", "cancelled"], 2) == (simulate(app, scenario), len(attempts))

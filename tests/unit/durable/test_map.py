@@ -20,7 +20,7 @@ from cache.durable import (
 )
 from cache.durable.worker import children
 from cache.errors import ConfigError
-from tests.unit.durable.worlds import deploy, elapsed, simulate, simulate_crashes, wait
+from tests.unit.durable.worlds import crash, deploy, elapsed, simulate, simulate_crashes, wait
 
 
 @pytest.fixture(autouse=True)
@@ -303,3 +303,19 @@ def test_a_retry_of_the_workflow_does_not_repeat_an_item_that_was_stopped(cause)
         return (await run.status()).state
 
     assert ("failed", [1, 1]) == (simulate(app, scenario), list(calls.values()))
+
+
+def test_each_finished_item_counts_as_progress_of_its_workflow():
+    app, flow, _ = squares()
+
+    async def scenario():
+        run = await flow.submit(40)
+        for _ in range(5):
+            await wait(1.5)
+            app._session.location.connection.execute(
+                "UPDATE jobs_runs SET activity = 1 WHERE task = 'flow'"
+            )  # As if awake.
+            await crash(app)
+        return len(await run.result())
+
+    assert 40 == simulate(app, scenario)

@@ -235,3 +235,17 @@ def test_two_functions_with_one_name_and_a_task_without_one_are_reported(caplog)
     assert ["durable.name_clash", "durable.unknown_task"] == [
         one.partition(":")[0] for one in caplog.messages
     ]
+
+
+def test_a_run_whose_arguments_are_damaged_fails_without_executing():
+    app, send, _ = shop()
+
+    async def scenario():
+        run = await send.options(delay=1).submit("ada@example.org")
+        app._session.location.connection.execute(
+            "UPDATE jobs_runs SET payload = CAST(replace(payload, 'ada', 'eda') AS BLOB)"
+        )
+        await wait(2)
+        return (await run.status()).error
+
+    assert "arguments of run mail::" in simulate(app, scenario)

@@ -135,6 +135,8 @@ class HostDatabase(Database):
         except apsw.BusyError:
             return None
         except (apsw.Error, OSError) as error:
+            if isinstance(error, apsw.FullError):  # The log may be what fills the disk.
+                self._checkpoint(is_urgent=True)
             raise storage_error(error, self._folder) from error
         except msgspec.DecodeError as error:
             raise damaged(self._folder, f"a row cannot be decoded: {error}") from error

@@ -161,8 +161,10 @@ class OnHost(Location):
             if time.monotonic() > deadline:
                 raise UnavailableError(f"a stopped process has locked {self.record}; end it")
             time.sleep(0.005)
-        if (other := _named_by(file)) != own and not self.is_explicit:
-            raise self._conflict(other, "stop the processes that use it")
+        if (other := _named_by(file)) != own:
+            if not self.is_explicit:
+                raise self._conflict(other, "stop the processes that use it")
+            logger.warning("durable.second_folder own=%s other=%s: they share no runs", own, other)
 
     def _conflict(self, other: Path | None, otherwise: str) -> ConfigError:
         return ConfigError(
