@@ -163,7 +163,7 @@ class BaseTask(Generic[P, R]):
         """Call the task once for each item, in runs of their own on all workers; return the results in order.
 
         It is one step of a workflow, whatever the number of items. All calls run to their end, and then the
-        first one's exception is raised. A retry of the workflow repeats only those that failed.
+        first one's exception is raised, or the first `Fatal`. A retry repeats only those that failed.
         """
         branch, calls = require_branch("map", "submit for each item"), list[bytes]()
         self._require_no_options(may_direct=True)
@@ -221,7 +221,7 @@ class BaseTask(Generic[P, R]):
             priority=self._priority,
             on=self._on,
         )
-        limit = self._session.config.waiting_max
+        limit = None if is_child else self._session.config.waiting_max  # It could deadlock.
         if self._delay or self._at or limit is not None:
             return msgspec.structs.replace(
                 submit, delay=self._delay, at=self._at, waiting_max=limit
@@ -239,7 +239,9 @@ class BaseTask(Generic[P, R]):
 
     def _child(self, branch: Branch, arguments: bytes, place: str) -> Submit:
         """Return the operation that adds the run for a step, or for an item of a `map`."""
-        run_id = self._id(branch.execution.client.new_id())
+        # Each attempt of the workflow gets the same run for the same call.
+        workflow = digest_of(branch.id_of(""), branch.execution.run.submitted)
+        run_id = self._id(f"{workflow:016x}{digest_of(place, self.name, arguments):016x}")
         submit = self._request(run_id, arguments, is_keyed=False, is_child=True)
         return msgspec.structs.replace(submit, call_id=branch.id_of(place))
 

@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from cache import forks
 from cache.durable.catalog import TaskSpec
 from cache.durable.data.claims import Room
 from cache.durable.data.kills import Culprit
@@ -52,6 +53,12 @@ class Monitor:
         self._link, self._memory_bytes_max = link, memory_bytes_max
         self._lock, self._numbers = threading.RLock(), itertools.count()
         self._is_spent = False
+        forks.watch(self, Monitor._forked)
+
+    def _forked(self) -> None:
+        """A task's own child reports nothing. Another thread may have held the lock."""
+        self._lock = threading.RLock()
+        self._link.close()
 
     def send(self, report: Report) -> None:
         """Write a report, from any thread."""
@@ -121,9 +128,14 @@ class Monitor:
 
     def _leave_if_spent(self, limit: int) -> None:
         if not self._is_spent and (size := resident_bytes(os.getpid())) > RECYCLED_SHARE * limit:
-            self._is_spent = True
             text = "durable.process_recycled pid=%d: it keeps %d MiB between tasks, close to --memory-max"
             logger.info(text, os.getpid(), size >> 20)
+            self.recycle()
+
+    def recycle(self) -> None:
+        """Let this process finish its runs and exit, so that the supervisor replaces it."""
+        if not self._is_spent:
+            self._is_spent = True
             os.kill(os.getpid(), signal.SIGTERM)
 
 

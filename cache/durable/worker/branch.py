@@ -10,9 +10,10 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
+from msgspec.structs import replace
 from xxhash import xxh3_128_hexdigest
 
-from cache.durable.catalog import TaskSpec, backoff
+from cache.durable.catalog import TaskSpec
 from cache.durable.data.kills import Culprit
 from cache.durable.data.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
 from cache.durable.data.transitions import reopened, steps_to_repeat
@@ -22,7 +23,7 @@ from cache.durable.values import PACKAGE, Failure, digest_of, message_of, outage
 from cache.durable.worker.calls import attempt_task
 from cache.durable.worker.execution import Changed, Execution, Mode, Outcome, Restarted, Wait
 from cache.durable.worker.step import Step
-from cache.errors import CodecError
+from cache.errors import CodecError, CorruptStorageError
 
 # Any: the results of the application's functions, in this whole module.
 
@@ -45,6 +46,14 @@ never returns to its caller, and its result must be checked too.
 
 async def execute(execution: Execution) -> Outcome:
     """Run the body of an execution in the current task."""
+    run = execution.run
+    if not run.details.generation and run.details.digest != digest_of(
+        run.task, execution.arguments
+    ):
+        damage = CorruptStorageError(
+            f"the stored arguments of run {run.id} are damaged; submit it again"
+        )
+        return replace(Failure.of(damage), is_final=True)
     try:
         args, kwargs = execution.spec.signature.decode(execution.arguments)
     except CodecError as error:
@@ -194,8 +203,11 @@ class Branch(Frame):
     def _track(self, spec: TaskSpec, limit: asyncio.Timeout) -> Iterator[None]:
         """Let the steps know the timeout of this branch's body."""
         self._limits += ((limit, self.execution.mode),)
-        self.execution.limits[limit] = None
-        monitor = self.execution.client.monitor
+        client, monitor = self.execution.client, self.execution.client.monitor
+        self.execution.limits[limit] = self._prefix
+        deadline = self.execution.run.details.deadlines.pop(self._prefix, None)
+        if deadline is not None and self.execution.mode is Mode.FORWARD:
+            limit.reschedule(client.loop.time() + max(0.0, deadline - client.clock.wall()))
         try:
             with monitor.watch(spec, limit, self._culprit(spec)) if monitor else nullcontext():
                 yield
@@ -240,6 +252,8 @@ class Branch(Frame):
             execution.steps.has_below(place) and not record.run
         ):
             await self._hold()  # A step that has recorded steps of its own is replayed.
+        if execution.is_cleanup and record.kind in (StepKind.CALL, StepKind.TURN):
+            await execution.join_threads()
         await execution.settle()
         await execution.resume()
         await self._keep_previous_failure()
@@ -249,7 +263,10 @@ class Branch(Frame):
             # See `_has_waited`. The replay of a clean-up also needs this record: it must find the
             # cancellation, and must detect it if it cleans up in another way.
             await step.commit()
-        outcome = await work(step)
+        try:
+            outcome = await work(step)
+        except TooLargeError as error:
+            outcome = Failure.of(error)
         if execution.mode is Mode.REPLAY:
             await self._hold()  # Otherwise the body could end without its clean-up.
         if outcome is not None:
@@ -384,10 +401,10 @@ class Branch(Frame):
             if isinstance(outcome, bytes):
                 return outcome
             record.failures += 1
-            if outcome.is_final or record.failures > spec.retries or execution.mode is Mode.REPLAY:
+            pause = spec.pause_after(record.failures, execution.client.rng)
+            if outcome.is_final or pause is None or execution.mode is Mode.REPLAY:
                 return outcome
             record.attempts = step.attempts(outcome)
-            pause = backoff(spec.backoff, record.failures, execution.client.rng)
             record.until = clock.wall() + max(pause, outcome.retry_after)
             inner = execution.steps.below(step.place)
             for place, kept in reopened(inner, steps_to_repeat(inner, f"{step.place}/")).items():
@@ -416,6 +433,8 @@ class Branch(Frame):
                 execution.next_places.discard(body.next_place)
         # A branch is cancelled one turn of the event loop after its run, and must not be cancelled twice.
         if execution.mode is not mode and self._task.cancelling() > requests:
+            if isinstance(outcome, Failure):
+                execution.cleanup_failure = outcome
             raise asyncio.CancelledError
         self._check_in_time()
         return outcome
@@ -428,7 +447,7 @@ class Branch(Frame):
             record.result = b""
             execution.save(place, record)
         errors: dict[int, Exception | SystemExit] = {}
-        left = len(coroutines)
+        left, mode = len(coroutines), execution.mode
         # The branches begin only in the next turn of the event loop.
         execution.next_places.update(f"{place}/{number}/1" for number in range(left))
 
@@ -442,6 +461,8 @@ class Branch(Frame):
                 return await coroutines[number]
             except (Exception, SystemExit) as error:  # noqa: BLE001  # The parent raises it.
                 errors[number] = error
+                if execution.mode is not mode and isinstance(error, Exception):
+                    execution.cleanup_failure = Failure.of(error)
                 if execution.mode is Mode.REPLAY and isinstance(error, Exception):
                     execution.note_failure(branch.next_place, Failure.of(error))
             finally:  # A gather records no outcome, so a replay would repeat the interrupted step.

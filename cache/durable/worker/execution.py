@@ -30,8 +30,11 @@ from cache.durable.values import Failure
 from cache.durable.worker.records import Mailbox, Steps
 from cache.durable.worker.threads import Threads
 from cache.errors import ClosedError
+from cache.logs import GuardedLogger
 
 # Any: the results of the application's functions, in this whole module.
+
+logger = GuardedLogger(__name__)
 
 T = TypeVar("T")
 
@@ -69,6 +72,7 @@ class Evicted:
     """An outcome: the run leaves this worker's memory, and is replayed at the wall time `due`."""
 
     due: float
+    deadlines: dict[str, float]
 
 
 Outcome = bytes | Failure | Changed | Restarted | Evicted | None
@@ -137,17 +141,20 @@ class Execution:
         """The place of the step that each branch would make next."""
         self.cleanups_ahead: set[str] = set()
         """The first steps of the clean-ups that an earlier pass has begun, and this one has not reached."""
-        self.limits: dict[asyncio.Timeout, None] = {}
-        """The timeouts of the open attempts."""
+        self.limits: dict[asyncio.Timeout, str] = {}
+        """The timeouts of the open attempts, each with the place of its step."""
         self.waits: dict[Wait, None] = {}
         self.early_failure: tuple[str, Failure] | None = None
         """The first recorded step that an exception kept a replay from reaching, and that exception."""
+        self.cleanup_failure: Failure | None = None
+        """The error of a cancelled step or branch. Its caller gets only the cancellation."""
         self.progress: Reported | None = run.details.progress
         self.step = ""
         """The name of the latest step that has begun, unless it has ended."""
         self.is_parked = self.has_ended = False
         self.is_cancelled = run.details.is_cancelled
         self._task: asyncio.Task[Any] | None = None
+        self._threads: list[asyncio.Future[Any]] = []
         self._active_count = 1
         """Branches that neither wait nor have ended."""
         self._resuming: asyncio.Lock | None = None
@@ -191,6 +198,8 @@ class Execution:
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
         self._task = None
+        if isinstance(outcome, bytes) and self.cleanup_failure is not None:
+            outcome = self.cleanup_failure
         self.halt(None if self.client.is_closed else outcome)
 
     def halt(self, outcome: Outcome = None) -> None:
@@ -207,6 +216,25 @@ class Execution:
         self.progress = progress
         self.host.note_soon()
 
+    def leave_thread(self, task: str, ended: asyncio.Future[Any]) -> None:
+        """See `Reporter.leave_thread`."""
+        self._threads.append(ended)
+        self.client.loop.call_later(self.config.cleanup_timeout, self._check_thread, task, ended)
+
+    def _check_thread(self, task: str, ended: asyncio.Future[Any]) -> None:
+        if not ended.done():
+            logger.warning(
+                "durable.thread_abandoned task=%s: it runs on, and keeps its thread", task
+            )
+            if self.client.monitor is not None and self.is_cancelled:
+                self.client.monitor.recycle()
+
+    async def join_threads(self) -> None:
+        """Give the cancelled blocking steps time to end, so that a clean-up does not overtake them."""
+        if threads := [one for one in self._threads if not one.done()]:
+            await asyncio.wait(threads, timeout=self.config.cleanup_timeout)
+        self._threads.clear()
+
     def check(self) -> None:
         """Raise `CancelledError` if this execution must not continue."""
         if self.has_ended or self.client.is_closed:
@@ -222,7 +250,7 @@ class Execution:
             if self.is_under_way and not self.is_replaying:
                 self._cancel()
             else:  # In the middle of a replay, the body would not yet know the steps that it has to undo.
-                self.halt(Evicted(0.0))
+                self.halt(Evicted(0.0, {}))
 
     def has_missed_cleanup(self, outcome: Changed | bytes) -> bool:
         """Return whether a replay has left the clean-up that an earlier pass had begun.

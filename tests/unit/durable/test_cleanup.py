@@ -11,12 +11,15 @@ from cache.durable import (
     AppConfig,
     Entity,
     RunCancelledError,
+    SyncApp,
     call_id,
     gather,
     now,
+    restart,
     signal,
     sleep,
 )
+from cache.durable.data.requests import Cancel
 from cache.errors import StorageFullError
 from tests.unit.durable.worlds import (
     busy_thread,
@@ -495,3 +498,97 @@ def test_a_clean_up_keeps_its_retries_and_can_be_retried_when_it_fails(caplog):
     assert ("cancelled", None, False) == (status.state, status.error, status.is_cleaning_up)
     assert ["o/1000001"] * 5 == attempts
     assert "durable.cleanup_failed run=o task=order" in caplog.text
+
+
+@pytest.mark.parametrize("ending", ["return", "restart"])
+def test_a_body_that_outruns_its_cancellation_still_cleans_up(ending):
+    app, calls = App("local://"), []
+
+    @app.task
+    async def do(name: str) -> None:
+        calls.append(name)
+
+    @app.task
+    async def order() -> None:
+        try:
+            await do("charge")
+            await do("ship")
+        except asyncio.CancelledError:
+            await do("refund")
+            raise
+        await app._session.client.database.apply([Cancel("o")], 1.0)  # As another process would.
+        if ending == "restart":
+            await restart()
+
+    async def scenario():
+        run = await order.options(key="o").submit()
+        await wait(1)
+        return (await run.status()).state
+
+    assert ("cancelled", ["charge", "ship", "refund"]) == (simulate(app, scenario), calls)
+
+
+def test_a_clean_up_does_not_overtake_a_blocking_step():
+    app, calls = App("local://"), []
+
+    @app.task
+    def charge() -> None:
+        SyncApp(app).call(wait, 5)
+        calls.append("charged")
+
+    @app.task
+    def refund() -> None:
+        calls.append("refunded")
+
+    @app.task
+    async def order() -> None:
+        try:
+            await charge.step()
+        except asyncio.CancelledError:
+            await refund.step()
+            raise
+
+    async def scenario():
+        run = await order.submit()
+        await wait(1)
+        await run.cancel()
+        await wait(60)
+
+    simulate(app, scenario)
+
+    assert ["charged", "refunded"] == calls
+
+
+@pytest.mark.parametrize("where", ["step", "branch"])
+def test_a_clean_up_that_fails_further_down_fails_its_run_too(where):
+    app, attempts = App("local://"), []
+
+    @app.task(retries=0)
+    async def refund() -> None:
+        attempts.append(call_id())
+        assert len(attempts) > 1
+
+    async def pay() -> None:
+        await now()
+        try:
+            await signal("go")
+        except asyncio.CancelledError:
+            await refund()
+            raise
+
+    pay_step = app.task(pay)
+
+    @app.task
+    async def order() -> None:
+        await (pay_step() if where == "step" else gather(pay()))
+
+    async def scenario():
+        run, states = await order.submit(), []
+        for change in (run.cancel, run.retry):
+            await wait(1)
+            assert await change()
+            await wait(60)
+            states.append((await run.status()).state)
+        return states
+
+    assert (["failed", "cancelled"], 2) == (simulate(app, scenario), len(attempts))

@@ -74,7 +74,9 @@ def test_bulk_changes_reach_all_pages_and_only_their_runs(monkeypatch):
         await wait(1)
         counts = [await app.runs(task="send").retry(), await app.runs(task="order").purge()]
         await wait(1)
-        counts += [await app.runs().cancel()]
+        with pytest.raises(ConfigError, match="every run"):
+            await app.runs(key=None).cancel()
+        counts += [await app.runs(all=True).cancel()]
         await wait(1)
         return counts, await app.runs(state="cancelled").purge(), await app.counts()
 
@@ -233,3 +235,17 @@ def test_two_functions_with_one_name_and_a_task_without_one_are_reported(caplog)
     assert ["durable.name_clash", "durable.unknown_task"] == [
         one.partition(":")[0] for one in caplog.messages
     ]
+
+
+def test_a_run_whose_arguments_are_damaged_fails_without_executing():
+    app, send, _ = shop()
+
+    async def scenario():
+        run = await send.options(delay=1).submit("ada@example.org")
+        app._session.location.connection.execute(
+            "UPDATE jobs_runs SET payload = CAST(replace(payload, 'ada', 'eda') AS BLOB)"
+        )
+        await wait(2)
+        return (await run.status()).error
+
+    assert "arguments of run mail::" in simulate(app, scenario)
