@@ -66,6 +66,7 @@ nav:
       - operations.md
       - policies.md
       - near_cache.md
+      - collections.md
       - queries.md
       - Stores: stores.md
   - Coordinate processes:

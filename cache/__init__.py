@@ -39,6 +39,7 @@ from cache.errors import (
 if TYPE_CHECKING:
     from cache.cluster.opened import ClusterCache
     from cache.decorator import Cached, CacheInfo, cached
+    from cache.features.collections.handles import Hash, List, Set, SortedSet
     from cache.features.events import EntryEvent, EntryEvents, EventsMissed
     from cache.features.locks import Lock, LockToken
     from cache.features.pipelines import Pending, Pipeline
@@ -80,9 +81,11 @@ __all__ = [
     "EntryEvents",
     "EventsMissed",
     "ForkedProcessError",
+    "Hash",
     "IndeterminateError",
     "JoinRefusedError",
     "LessThan",
+    "List",
     "Loaded",
     "LoaderError",
     "LocalCache",
@@ -108,8 +111,10 @@ __all__ = [
     "ReliableTopic",
     "RemoteProtocolError",
     "ResultLostError",
+    "Set",
     "SignatureError",
     "SignedPickle",
+    "SortedSet",
     "StoreConfig",
     "StoreError",
     "SyncCache",
@@ -132,6 +137,7 @@ def __getattr__(name: str) -> object:
         "cluster.opened": "ClusterCache",
         "decorator": "CacheInfo Cached cached",
         "entries": "CacheEntry CacheStats",
+        "features.collections.handles": "Hash List Set SortedSet",
         "features.events": "EntryEvent EntryEvents EventsMissed",
         "features.locks": "Lock LockToken",
         "features.pipelines": "Pending Pipeline",

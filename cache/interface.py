@@ -9,6 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from datetime import datetime
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
     from cache.decorator import AsyncDecorator, CachedOptions
     from cache.entries import Processor
+    from cache.features.collections.handles import Hash, List, Set, Site, SortedSet
     from cache.features.events import EntryEvents, EventKind
     from cache.features.locks import Lock
     from cache.features.pipelines import Pipeline
@@ -490,6 +492,40 @@ class Cache(ABC, Generic[V]):
     def topic_counts(self) -> TopicCounts:
         """Return the numbers of subscribers of all topics and patterns."""
         raise self._lacks("topics")
+
+    def hash(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> Hash:
+        """Return the hash under `key`. This makes no call; an absent key is an empty collection.
+
+        Args:
+            key: the key. The collection expires, is evicted and is deleted as a whole.
+            ttl: the time to live that it gets with its first item.
+            renew: restart `ttl` with each call that stores items.
+        """
+        from cache.features.collections.handles import Hash  # noqa: PLC0415
+
+        return Hash(key, partial(self._site, key, ttl), renew=renew)
+
+    def list(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> List:
+        """Return the list under `key`. See `hash` for the options."""
+        from cache.features.collections.handles import List  # noqa: PLC0415
+
+        return List(key, partial(self._site, key, ttl), renew=renew)
+
+    def set_of(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> Set:
+        """Return the set under `key`. See `hash` for the options."""
+        from cache.features.collections.handles import Set  # noqa: PLC0415
+
+        return Set(key, partial(self._site, key, ttl), renew=renew)
+
+    def sorted_set(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SortedSet:
+        """Return the sorted set under `key`. See `hash` for the options."""
+        from cache.features.collections.handles import SortedSet  # noqa: PLC0415
+
+        return SortedSet(key, partial(self._site, key, ttl), renew=renew)
+
+    async def _site(self, key: Key, ttl: Ttl) -> Site:
+        """Return what the handle of a collection needs for one call."""
+        raise self._lacks("collections")
 
     async def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
         """Judge a hit of a rate limit, and record it atomically if it is allowed."""

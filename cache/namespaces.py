@@ -14,6 +14,7 @@ from cache.keys import K, Key, Ttl, check_keys, check_plain_key, has_prefix
 
 if TYPE_CHECKING:
     from cache.entries import Processor
+    from cache.features.collections.handles import Site
     from cache.features.events import EntryEvents
     from cache.features.locks import Lock
     from cache.features.topics.plain import TopicCounts, TopicPattern
@@ -80,6 +81,9 @@ class NamespacedCache(Cache[V]):
 
     async def _invalidate_cached(self, key: Key) -> bool:
         return await self._cache._invalidate_cached(self._outer(key))
+
+    async def _site(self, key: Key, ttl: Ttl) -> Site:
+        return await self._cache._site(self._outer(key), self._or_own(ttl))
 
     def _or_own(self, ttl: Ttl) -> Ttl:
         return self._ttl if isinstance(ttl, Default) else ttl

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         SyncTopic,
         SyncTopicPattern,
     )
+    from cache.features.collections.blocking import SyncHash, SyncList, SyncSet, SyncSortedSet
     from cache.features.events import EventKind
     from cache.features.locks import Lock, LockToken
     from cache.features.topics.plain import TopicCounts
@@ -503,6 +504,30 @@ class SyncCache(Generic[V]):
         """Return the numbers of subscribers of all topics and patterns."""
         counts: TopicCounts = self._run(_called, self._cache.topic_counts)
         return counts
+
+    def hash(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SyncHash:
+        """Return the hash under `key`. See `Cache.hash` for the options."""
+        from cache.features.collections.blocking import SyncHash
+
+        return SyncHash(self._engine.wait, self._cache.hash(key, ttl=ttl, renew=renew))
+
+    def list(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SyncList:
+        """Return the list under `key`. See `Cache.hash` for the options."""
+        from cache.features.collections.blocking import SyncList
+
+        return SyncList(self._engine.wait, self._cache.list(key, ttl=ttl, renew=renew))
+
+    def set_of(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SyncSet:
+        """Return the set under `key`. See `Cache.hash` for the options."""
+        from cache.features.collections.blocking import SyncSet
+
+        return SyncSet(self._engine.wait, self._cache.set_of(key, ttl=ttl, renew=renew))
+
+    def sorted_set(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SyncSortedSet:
+        """Return the sorted set under `key`. See `Cache.hash` for the options."""
+        from cache.features.collections.blocking import SyncSortedSet
+
+        return SyncSortedSet(self._engine.wait, self._cache.sorted_set(key, ttl=ttl, renew=renew))
 
     def cached(self, *misplaced: Never, **options: Unpack[CachedOptions]) -> BlockingDecorator:
         """Return a decorator that stores function results in this cache. See `cache.cached`."""

@@ -17,13 +17,13 @@ class PrivateStore:
     """A store in this process's memory. It is empty after `close`, and in a forked child."""
 
     def __init__(self, clock: Clock) -> None:
-        self._backend = DirectBackend(Store(None, clock=clock), Statement(clock.wall()))
-        self.map: SharedMap[Any] = SharedMap(self._backend, "local", Processors())  # Any: no values
+        self.backend = DirectBackend(Store(None, clock=clock), Statement(clock.wall()))
+        self.map: SharedMap[Any] = SharedMap(self.backend, "local", Processors())  # Any: no values
 
     def reopen(self) -> None:
         """Accept calls again after `close`."""
-        self._backend.reopen()
+        self.backend.reopen()
 
     def close(self) -> None:
         """End all waits, and discard the locks and topics. Idempotent."""
-        drive(self._backend.close())
+        drive(self.backend.close())

@@ -402,6 +402,7 @@ class ClusterCache(ConnectedCache[V]):
     _peek = _after_opening(Cache._peek)
     _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)
+    _site = _after_opening(Cache._site)
     add = _after_opening(Cache.add)
     add_index = _after_opening(Cache.add_index)
     clear = _after_opening(Cache.clear)

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from cache.codec import is_collection
 from cache.durations import Wait
 from cache.entries import CacheStats
+from cache.errors import ConfigError
 from cache.features.backend import Backend
+from cache.features.collections.handles import Site
 from cache.features.drivers import drive
+from cache.features.entries.reads import read_entry
 from cache.features.events import EntryEvents, EventKind, StoredEvents
 from cache.features.limits import Hit
 from cache.features.loads.handle import Loads
@@ -19,10 +24,11 @@ from cache.features.queries.handle import Queries
 from cache.features.topics.plain import CountListeners, TopicCounts, TopicPattern
 from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, topic_of
 from cache.interface import V
-from cache.keys import Key
+from cache.keys import Key, Ttl
 from cache.sliding_window import Verdict
 from cache.store.addresses import TOPICS
 from cache.store.eviction import Count
+from cache.store.operation import Operation, R
 from cache.store.rows import Totals
 
 
@@ -82,6 +88,20 @@ class SharedMap(Queries[V], Loads[V], Processing[V]):
 
     def topic_counts(self) -> TopicCounts:
         return drive(self._backend.run(CountListeners(self._backend.locate(TOPICS, b""))))
+
+    async def _site(self, key: Key, ttl: Ttl) -> Site:
+        if await self._find_database() is not None:
+            raise ConfigError(
+                f"map {self.name!r} has a database, which holds only values; keep collections in another map"
+            )
+        at, encode = self._at(key), partial(self._encode, key)
+        return Site(at, self._seconds(ttl), self._run_at_site, self._backend, encode, self._decode)
+
+    async def _run_at_site(self, operation: Operation[R]) -> R:
+        result = await self._backend.run(operation)
+        if not operation.writes and self._backend.rules(self.name).max_idle < math.inf:
+            await read_entry(self._backend, operation.at)
+        return result
 
     async def _count_hit(self, key: Key, *, limit: int, window: float, cost: int) -> Verdict:
         return await self._edit(Hit(self._at(key), limit, window, cost))

@@ -61,6 +61,9 @@ class InProcessCache(Cache[V]):
     # -- locks and topics --------------------------------------------------------------------
 
     def _shared(self) -> Cache[Any]:
+        return self._private_store().map
+
+    def _private_store(self) -> PrivateStore:
         from cache.backends.local import PrivateStore
 
         with self._lock:
@@ -68,7 +71,7 @@ class InProcessCache(Cache[V]):
                 self._private = PrivateStore(self._clock)
                 if self._closed:
                     self._private.close()
-            return self._private.map
+            return self._private
 
     def lock(self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0, renew: bool = True) -> Lock:
         """Return the lock of `key`, for the tasks and threads that share this cache."""

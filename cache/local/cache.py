@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, cast, ov
 
 from cache.cached_factory import is_counted
 from cache.clock import Clock, SystemClock
-from cache.codec import check_key, check_value, encode_key, naming_key
+from cache.codec import check_key, check_value, encode_key, naming_key, require_plain
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.entries import ABSENT
-from cache.errors import ClosedError, CodecError, ConfigError
+from cache.errors import ClosedError, CodecError, ConfigError, WrongTypeError
 from cache.features.entries.numbers import add, check_numbers
 from cache.features.entries.options import condition_of, format_version, seconds_until
 from cache.flights import Factory, Flight, Loaded
@@ -34,13 +34,16 @@ from cache.interface import CacheEntry, CacheStats, Conditions, V, key_filter
 from cache.keys import K, Key, Ttl, check_keys, check_plain_key, check_tags
 from cache.local.base import InProcessCache
 from cache.local.eviction import POLICIES, USES_MAX, Entry
-from cache.local.store import Store
+from cache.local.store import Held, Store
 from cache.sharing import REUSABLE, check_reusable, private_copy
 from cache.sliding_window import Hits, Verdict, slide
 
 if TYPE_CHECKING:
+    from cache.features.collections.handles import Site
     from cache.features.events import EntryEvents
+    from cache.local.collections import LocalHome
     from cache.serializers import Serializer
+    from cache.store.operation import Operation
 
 # ruff: noqa: PLC0415  (a cache that only gets and sets loads no feature, and no SQLite)
 
@@ -133,8 +136,10 @@ class LocalCache(InProcessCache[V]):
         watch(self, LocalCache._in_child)
         self._fast_hits = 0
         # The fast path of reads finds nothing if a read has more to do than to return the value.
-        self._lookup = (self._store.entries if idle is None and not self.copies_values else {}).get
+        quick = self._store.entries if idle is None and not self.copies_values else {}
+        self._lookup: Callable[[Key], Entry[V] | None] = quick.get
         self._record = chosen.record
+        self._home: LocalHome | None = None
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else f"{len(self._store.entries)} entries"
@@ -213,6 +218,7 @@ class LocalCache(InProcessCache[V]):
             return default if entry is None else self._out(entry)
 
     def _out(self, entry: Entry[V]) -> V:
+        _check_plain(entry)
         return self.copy_value(entry[0]) if self.copies_values else entry[0]
 
     @overload
@@ -378,6 +384,7 @@ class LocalCache(InProcessCache[V]):
         wanted = self._as_read(expected)
 
         def holds(held: Entry[V] | None) -> bool:
+            _check_plain(held)
             try:
                 return held is not None and is_same_value(held[0], wanted)
             except CodecError:
@@ -397,6 +404,7 @@ class LocalCache(InProcessCache[V]):
         """Store `value` and return the previous value, or None if the key was absent."""
         with self._lock:
             held = self._store.peek(check_plain_key(key), self._now())
+            _check_plain(held)
             self._put_if(key, value, ttl, tags, lambda _: True, keep_ttl=keep_ttl)
             return None if held is None else self._out(held)
 
@@ -437,6 +445,7 @@ class LocalCache(InProcessCache[V]):
         with self._lock:
             now, key = self._now(), check_plain_key(key)
             found = store.peek(key, now)
+            _check_plain(found)
             held = found and (found[0], found[1], store.tags(key), store.version(key))
             copy = self.copy_value if self.copies_values else private_copy
             entry = LocalEntry(key, held, now, partial(self._expires_at, now=now), copy)
@@ -462,7 +471,10 @@ class LocalCache(InProcessCache[V]):
     async def pop(self, key: Key, default: D) -> V | D: ...
     async def pop(self, key: Key, default: object = None) -> object:
         """Remove `key` and return its value, or `default`."""
-        entry = self._delete(key)
+        with self._lock:
+            if self._home is not None:
+                _check_plain(self._store.peek(check_plain_key(key), self._now()))
+            entry = self._delete(key)
         return default if entry is None else entry[0]
 
     def _delete(self, key: Key) -> Entry[V] | None:
@@ -496,6 +508,7 @@ class LocalCache(InProcessCache[V]):
             key = check_plain_key(key)
             fresh_expires_at = self._expires_at(ttl, now)
             entry = self._store.peek(key, now)
+            _check_plain(entry)
             if entry is None and initial is None:
                 raise KeyError(key)
             total = add(initial if entry is None else entry[0], delta, initial)
@@ -509,6 +522,7 @@ class LocalCache(InProcessCache[V]):
         with self._lock:
             now = self._now()
             entry = self._store.get(key, now)
+            _check_plain(entry)
             stored = () if entry is None else cast(Hits, entry[0])  # The limiter's keys hold hits.
             verdict, hits = slide(stored, now, limit=limit, window=window, cost=cost)
             if hits:
@@ -565,13 +579,48 @@ class LocalCache(InProcessCache[V]):
         ends_at = self._store.ends_at(key, now)
         return ends_at is not None and ends_at - now >= min_ttl and min_ttl != math.inf
 
+    # -- collections -------------------------------------------------------------------------
+
+    async def _site(self, key: Key, ttl: Ttl) -> Site:
+        from cache.features.collections.handles import Site
+        from cache.values import ValueCodec
+
+        backend, codec = self._private_store().backend, ValueCodec(self._serializer, "local")
+        seconds = None if isinstance(ttl, Default) else parse_ttl(ttl) or math.inf
+        at = backend.locate("local", encode_key(key))
+        return Site(at, seconds, self._run_at_site, backend, codec.encode, codec.decode)
+
+    async def _run_at_site(self, operation: Operation[D]) -> D:
+        with self._lock:
+            now, home = self._now(), self._home or self._make_home()
+            result = operation.apply(cast(Any, home), now)  # Any: it needs only a `Home`.
+            home.free()
+            self._schedule_sweep(now)
+            return result
+
+    def _make_home(self) -> LocalHome:
+        from cache.local.collections import LocalHome
+
+        # Only a cache with collections pays for keeping them from the fast path of reads.
+        if not isinstance(self._lookup, partial):
+            self._lookup = partial(_plain_entry, self._lookup)
+        backend = self._private_store().backend
+        self._home = LocalHome(self._store, backend, self._ttl, self.flights.outdate)
+        return self._home
+
     # -- many keys ---------------------------------------------------------------------------
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present."""
         missing: Any = object()  # Any: stands in for a V
-        found = ((key, self.get_nowait(key, missing)) for key in check_keys(keys))
-        return {key: value for key, value in found if value is not missing}
+        found: dict[K, V] = {}
+        for key in check_keys(keys):
+            try:
+                if (value := self.get_nowait(key, missing)) is not missing:
+                    found[key] = value
+            except WrongTypeError:
+                continue  # It holds a collection.
+        return found
 
     async def set_many(
         self, items: Mapping[K, V], *, ttl: Ttl = DEFAULT, tags: Iterable[str] = ()
@@ -610,7 +659,11 @@ class LocalCache(InProcessCache[V]):
     ) -> AsyncIterator[tuple[Key, V]]:
         """Yield the keys of `scan`, each with its value. Does not count as a use of the keys."""
         async for key in self.scan(prefix, match=match):
-            if (value := await self._peek_again(key, ABSENT)) is not ABSENT:
+            try:
+                value = await self._peek_again(key, ABSENT)
+            except WrongTypeError:
+                continue  # It holds a collection.
+            if value is not ABSENT:
                 yield key, cast(V, value)
 
     def events(self, **options: Any) -> EntryEvents:  # Any: see `Cache.events`
@@ -619,7 +672,16 @@ class LocalCache(InProcessCache[V]):
 
         with self._lock:
             log = self._store.changes = self._store.changes or ChangeLog()
-        copy = self.copy_value if self.copies_values else lambda value: value
+
+        def copy(value: V) -> V | None:
+            return (
+                None
+                if type(value) is Held
+                else self.copy_value(value)
+                if self.copies_values
+                else value
+            )
+
         return LocalEvents(log, self._lock, self._now, copy, **options)
 
     async def size(self) -> int:
@@ -676,11 +738,21 @@ class LocalCache(InProcessCache[V]):
         with self._lock:
             if not self._closed:
                 self._store.clear(self._monotonic())
-            self._closed = True
+            self._closed, self._home = True, None
             if self._timer is not None and self._timer_loop in (None, asyncio._get_running_loop()):
                 self._timer.cancel()
             self._timer = None
         await super().close()
+
+
+def _plain_entry(lookup: Callable[[Key], Entry[V] | None], key: Key) -> Entry[V] | None:
+    entry = lookup(key)
+    return None if entry is None or type(entry[0]) is Held else entry
+
+
+def _check_plain(entry: Entry[V] | None) -> None:
+    if entry is not None and isinstance(value := entry[0], Held):
+        require_plain(value.head)
 
 
 def _deep_copy(value: V) -> V:

@@ -16,7 +16,9 @@ from cache.keys import K, Key, Ttl, check_keys, check_plain_key, check_tags
 from cache.local.base import InProcessCache
 
 if TYPE_CHECKING:
+    from cache.features.collections.handles import Site
     from cache.features.events import EntryEvents
+    from cache.store.operation import Operation
 
 # ruff: noqa: PLC0415  (a cache that only gets and sets loads no feature, and no SQLite)
 # Any: in this module, the arguments and results that `Cache` describes.
@@ -91,6 +93,18 @@ class NullCache(InProcessCache[V]):
             return await self.replace(key, value, ttl=ttl, tags=tags)
         await self.set_many({key: value}, ttl=ttl, tags=tags)
         return True
+
+    async def _site(self, key: Key, ttl: Ttl) -> Site:
+        from cache.local.cache import LocalCache
+
+        async def run(operation: Operation[D]) -> D:
+            self._check_open()
+            return await scratch._run_at_site(operation)
+
+        self._check(key, ttl)
+        scratch: LocalCache[Any] = LocalCache()  # It ends with the call.
+        scratch._private = self._private_store()
+        return (await scratch._site(key, None))._replace(run=run)
 
     async def compare_and_set(self, key: Key, expected: V, value: V, **options: Any) -> bool:
         """Return False."""

@@ -45,6 +45,18 @@ class TooLargeError(CodecError):
     """An entry alone would exceed `max_bytes`."""
 
 
+class Held:
+    """The value of a key that holds a collection. Once nothing refers to it, `on_end` gets its id."""
+
+    __slots__ = ("_on_end", "head", "id")
+
+    def __init__(self, id_: int, on_end: Callable[[int], None]) -> None:
+        self.id, self.head, self._on_end = id_, b"", on_end
+
+    def __del__(self) -> None:
+        self._on_end(self.id)
+
+
 def key_bytes(key: Key) -> int:
     """Return the bytes a key counts for.
 
@@ -186,6 +198,12 @@ class Store(Generic[V]):
         if self._max_idle is not None:
             self._used_at[key] = now
         return entry
+
+    def use(self, key: Key, now: float) -> None:
+        """Record the use of a present key, but no hit."""
+        self._policy.record(key)
+        if self._max_idle is not None:
+            self._used_at[key] = now
 
     def ends_at(self, key: Key, now: float) -> float | None:
         """Return the instant at which a key expires unless it is used, or None if it is absent."""

@@ -146,6 +146,7 @@ class InThreads:
     """Gives a `SyncCache`, or any handle from it, the methods of its async twin. Threads do the calls."""
 
     HANDLES = frozenset({"namespace", "lock", "topic", "topics", "subscribe", "events", "pipeline"})
+    HANDLES |= {"hash", "list", "set_of", "sorted_set"}
     ITERATORS = frozenset({"scan", "items", "find"})
     PLAIN = frozenset({"register_processor", "topic_counts", "stats"})
 

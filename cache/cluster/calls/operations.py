@@ -13,6 +13,7 @@ from cache.cluster.calls.messages import Raised
 from cache.cluster.wire.messages import exact_decoder
 from cache.errors import CacheError, CodecError, IndeterminateError
 from cache.features import all_keys, events, limits, locks, processors
+from cache.features.collections.operations import CollectionOperation
 from cache.features.entries import operations as entries
 from cache.features.loads import operations as loads
 from cache.features.queries import handle as queries
@@ -35,6 +36,7 @@ CallerOperation = (
     | (stores.Stage | stores.StageInMemory | stores.Adopt | stores.ReadPending | stores.Finish)
     | (stores.Abort | stores.Postpone | stores.CountPending | stores.Take)
     | (upgrades.Import | upgrades.QueueLate)
+    | CollectionOperation
 )
 
 TEXT_MAX: Final = 1000

@@ -37,6 +37,10 @@ class Home(Protocol):
 
     def expiry(self, name: str, ttl: float | None, now: float) -> float: ...
 
+    def touch(self, at: At, entry: Entry, expiry: float, now: float) -> None: ...
+
+    def remove(self, at: At, now: float) -> object: ...
+
     def put_items(
         self,
         at: At,
@@ -49,7 +53,9 @@ class Home(Protocol):
 
 
 class CollectionRows:
-    """A collection at an address. `ttl` applies if it begins here; None stands for the map's policy.
+    """A collection at an address. A `ttl` of None stands for that of the map's policy.
+
+    `ttl` applies if the collection begins here. With `renews`, it applies after each write.
 
     Raises:
         WrongTypeError: the key holds a value, or a collection of another kind.
@@ -58,7 +64,10 @@ class CollectionRows:
     kind: ClassVar[Kind]
     _order: ClassVar[Scores | None] = None
 
-    def __init__(self, rows: Home, at: At, now: float, ttl: float | None = None) -> None:
+    def __init__(
+        self, rows: Home, at: At, now: float, ttl: float | None = None, *, renews: bool = False
+    ) -> None:
+        self._renews = renews
         self._rows, self._at, self._now, self._ttl = rows, at, now, ttl
         self._items = rows.items
         self._adopt(rows.get(at, now))
@@ -137,14 +146,22 @@ class CollectionRows:
 
     def discard(self, names: Iterable[bytes]) -> int:
         """Remove fields or members, and return how many were present."""
-        return -self._change(removed=list(dict.fromkeys(names)))
+        removed = list(dict.fromkeys(names))
+        count = -self._change(removed=removed)
+        if removed and not count:  # It counts as a write: the other side of a split may have them.
+            if self.entry is None:
+                self._rows.remove(self._at, self._now)
+            else:
+                self._rows.touch(self._at, self.entry, self.entry.expiry, self._now)
+        return count
 
     def _change(self, items: Sequence[Item] = (), removed: Sequence[bytes] = ()) -> int:
         """Store and remove items with distinct names, and return the change of the length."""
         rows, entry, before = self._rows, self.entry, self._head
         head = self._items.head_after(entry and entry.id, before, items, removed)
-        if items or head != before:
-            expiry = entry.expiry if entry else rows.expiry(self._at[0], self._ttl, self._now)
+        if items or head != before or (entry and self._renews):
+            expiry = rows.expiry(self._at[0], self._ttl, self._now)
+            expiry = entry.expiry if entry and not self._renews else expiry
             self._adopt(rows.put_items(self._at, head, items, removed, expiry, self._now))
         return head.length - before.length
 
@@ -203,10 +220,8 @@ class ListRows(CollectionRows):
         edge, step = self.slice(0, 1, reverse=not left), -1 if left else 1
         first = _number(edge[0].name) + step if edge else MIDDLE
         places = range(first, first + step * len(values), step)
-        self._change(
-            [Item(at.to_bytes(PLACE_BYTES), one) for at, one in zip(places, values, strict=True)]
-        )
-        return len(self)
+        new = [Item(at.to_bytes(PLACE_BYTES), one) for at, one in zip(places, values, strict=True)]
+        return len(self) + self._change(new)
 
     def pop(self, count: int = 1, *, left: bool = False) -> list[bytes]:
         """Remove and return up to `count` values from one end, the outermost first."""

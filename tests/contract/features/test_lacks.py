@@ -10,6 +10,7 @@ def test_redis_names_what_it_lacks():
     for feature, call in {
         "locks": lambda: shop.lock("k").acquire(),
         "topics": lambda: shop.topic("t"),
+        "collections": lambda: shop.list("k").append(1),
         "entry events": shop.events,
         "indexes": lambda: shop.find(n=1),
         "entry processors": lambda: shop.execute("k", "f"),

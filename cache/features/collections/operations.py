@@ -1,0 +1,299 @@
+"""The operations behind the handles of collections. Each makes one change at most."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeVar
+
+from msgspec import Meta
+
+from cache.codec import decode_counter, encode_value
+from cache.errors import OverloadedError
+from cache.features.collections.rows import (
+    KINDS,
+    CollectionRows,
+    HashRows,
+    Home,
+    ListRows,
+    SetRows,
+    SortedSetRows,
+)
+from cache.features.entries.numbers import add
+from cache.store.items import Item, Kind, Scores
+from cache.store.operation import Operation, R, Seconds
+
+C = TypeVar("C", bound=CollectionRows)
+
+Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+
+PAGE: Final = 1000
+PAGE_BYTES: Final = 1 << 20
+"""The bounds of one step of a scan."""
+
+
+class Reading(Operation[R], frozen=True):
+    """A look at a collection."""
+
+    writes = False
+
+
+class Changing(Operation[R], frozen=True):
+    """A change of a collection. A map with a database refuses it."""
+
+    is_edit = True
+
+
+class Adding(Changing[R], frozen=True):
+    """A change that may begin a collection, which then gets `ttl`. With `renews`, it always does."""
+
+    ttl: Seconds | None
+    renews: bool
+
+    def _open(self, kind: type[C], rows: Home, now: float) -> C:
+        return kind(rows, self.at, now, self.ttl, renews=self.renews)
+
+
+# -- every kind ----------------------------------------------------------------------------------
+
+
+class CountItems(Reading[int], frozen=True):
+    """Returns the length."""
+
+    kind: Kind
+
+    def apply(self, rows: Home, now: float) -> int:
+        return len(KINDS[self.kind](rows, self.at, now))
+
+
+class GetItems(Reading[list[Item]], frozen=True):
+    """Returns those of some fields or members that are present."""
+
+    kind: Kind
+    names: list[bytes]
+
+    def apply(self, rows: Home, now: float) -> list[Item]:
+        return list(filter(None, map(KINDS[self.kind](rows, self.at, now).item, self.names)))
+
+
+class SliceItems(Reading[list[Item]], frozen=True):
+    """Returns items by their indexes."""
+
+    kind: Kind
+    start: int = 0
+    stop: int | None = None
+    reverse: bool = False
+
+    def apply(self, rows: Home, now: float) -> list[Item]:
+        held = KINDS[self.kind](rows, self.at, now)
+        return held.slice(self.start, self.stop, reverse=self.reverse)
+
+
+class PageItems(Reading[tuple[list[Item], bytes | None]], frozen=True):
+    """Returns a page of items, and where the next one begins."""
+
+    kind: Kind
+    first: bytes
+
+    def apply(self, rows: Home, now: float) -> tuple[list[Item], bytes | None]:
+        return KINDS[self.kind](rows, self.at, now).page(self.first, PAGE, PAGE_BYTES)
+
+
+class DiscardItems(Changing[int], frozen=True):
+    """Removes fields or members, and returns how many were present."""
+
+    kind: Literal["hash", "set", "sorted set"]
+    names: list[bytes]
+
+    def apply(self, rows: Home, now: float) -> int:
+        return KINDS[self.kind](rows, self.at, now).discard(self.names)
+
+
+# -- hashes --------------------------------------------------------------------------------------
+
+
+class PutFields(Adding[int], frozen=True):
+    """Stores fields, and returns how many are new."""
+
+    values: list[tuple[bytes, bytes]]
+    if_absent: bool = False
+
+    def apply(self, rows: Home, now: float) -> int:
+        held = self._open(HashRows, rows, now)
+        return held.put(dict(one for one in self.values if not (self.if_absent and one[0] in held)))
+
+
+class IncrementField(Adding[int | float], frozen=True):
+    """Adds to the number in a field, and returns the sum."""
+
+    field: bytes
+    delta: int | float
+
+    def apply(self, rows: Home, now: float) -> int | float:
+        held = self._open(HashRows, rows, now)
+        value = held.get(self.field)
+        total = add(0 if value is None else decode_counter(value), self.delta, 0)
+        held.put({self.field: encode_value(total)})
+        return total
+
+
+# -- lists ---------------------------------------------------------------------------------------
+
+
+class PushValues(Adding[int], frozen=True):
+    """Adds values at one end, and returns the new length."""
+
+    values: list[bytes]
+    left: bool
+    capacity: Count | None
+
+    def apply(self, rows: Home, now: float) -> int:
+        held = self._open(ListRows, rows, now)
+        if self.capacity is not None and len(held) + len(self.values) > self.capacity:
+            raise OverloadedError(
+                f"the list has {len(held)} values, and no room for {len(self.values)} more within"
+                f" capacity={self.capacity}; retry when some have been taken"
+            )
+        return held.push(self.values, left=self.left)
+
+
+class PopValue(Changing[bytes | None], frozen=True):
+    """Removes and returns the value at one end."""
+
+    left: bool
+
+    def apply(self, rows: Home, now: float) -> bytes | None:
+        return next(iter(ListRows(rows, self.at, now).pop(left=self.left)), None)
+
+
+class SetValue(Adding[bool], frozen=True):
+    """Replaces the value at an index, and returns whether there was one."""
+
+    index: int
+    value: bytes
+
+    def apply(self, rows: Home, now: float) -> bool:
+        return self._open(ListRows, rows, now).set(self.index, self.value)
+
+
+class TrimValues(Changing[int], frozen=True):
+    """Keeps a slice, and returns how many values it has removed."""
+
+    start: int
+    stop: int | None
+
+    def apply(self, rows: Home, now: float) -> int:
+        return ListRows(rows, self.at, now).trim(self.start, self.stop)
+
+
+class RemoveValue(Changing[int], frozen=True):
+    """Removes equal values, and returns how many."""
+
+    value: bytes
+    count: int
+
+    def apply(self, rows: Home, now: float) -> int:
+        return ListRows(rows, self.at, now).remove(self.value, self.count)
+
+
+# -- sets ----------------------------------------------------------------------------------------
+
+
+class AddMembers(Adding[int], frozen=True):
+    """Adds members, and returns how many are new."""
+
+    members: list[bytes]
+
+    def apply(self, rows: Home, now: float) -> int:
+        return self._open(SetRows, rows, now).add(self.members)
+
+
+class PopMember(Changing[bytes | None], frozen=True):
+    """Removes and returns a random member."""
+
+    seed: int
+
+    def apply(self, rows: Home, now: float) -> bytes | None:
+        return next(iter(SetRows(rows, self.at, now).pop(1, self.seed)), None)
+
+
+# -- sorted sets ---------------------------------------------------------------------------------
+
+
+class PutScores(Adding[int], frozen=True):
+    """Stores members with their scores, and returns how many are new."""
+
+    scores: list[tuple[bytes, float]]
+
+    def apply(self, rows: Home, now: float) -> int:
+        return self._open(SortedSetRows, rows, now).put(dict(self.scores))
+
+
+class IncrementScore(Adding[float], frozen=True):
+    """Adds to a score, and returns the sum."""
+
+    member: bytes
+    delta: float
+
+    def apply(self, rows: Home, now: float) -> float:
+        held = self._open(SortedSetRows, rows, now)
+        total = (held.score(self.member) or 0.0) + self.delta
+        held.put({self.member: total})
+        return total
+
+
+class RankMember(Reading[int | None], frozen=True):
+    """Returns how many members come before one."""
+
+    member: bytes
+    reverse: bool
+
+    def apply(self, rows: Home, now: float) -> int | None:
+        return SortedSetRows(rows, self.at, now).rank(self.member, reverse=self.reverse)
+
+
+class GetByScore(Reading[list[Item]], frozen=True):
+    """Returns the members with scores in a range."""
+
+    scores: Scores
+    reverse: bool
+    offset: Count
+    limit: Count | None
+
+    def apply(self, rows: Home, now: float) -> list[Item]:
+        held, limit = SortedSetRows(rows, self.at, now), -1 if self.limit is None else self.limit
+        return held.by_score(self.scores, reverse=self.reverse, offset=self.offset, limit=limit)
+
+
+class CountByScore(Reading[int], frozen=True):
+    """Returns how many members have scores in a range."""
+
+    scores: Scores
+
+    def apply(self, rows: Home, now: float) -> int:
+        return SortedSetRows(rows, self.at, now).count(self.scores)
+
+
+class RemoveByScore(Changing[int], frozen=True):
+    """Removes the members with scores in a range, and returns how many."""
+
+    scores: Scores
+
+    def apply(self, rows: Home, now: float) -> int:
+        held = SortedSetRows(rows, self.at, now)
+        return held.discard(one.name for one in held.by_score(self.scores))
+
+
+class PopScored(Changing[Item | None], frozen=True):
+    """Removes and returns the member at one end."""
+
+    highest: bool
+
+    def apply(self, rows: Home, now: float) -> Item | None:
+        return next(iter(SortedSetRows(rows, self.at, now).pop(highest=self.highest)), None)
+
+
+CollectionOperation = (
+    (CountItems | GetItems | SliceItems | PageItems | DiscardItems | PutFields | IncrementField)
+    | (PushValues | PopValue | SetValue | TrimValues | RemoveValue | AddMembers | PopMember)
+    | (PutScores | IncrementScore | RankMember | GetByScore | CountByScore | RemoveByScore)
+    | PopScored
+)
