@@ -145,6 +145,10 @@ tasks:
     desc: The test suites of other projects against our backends and the Redis port (downloads their sources); arguments after -- go to pytest
     cmds: ["{{.PYTHON}} -m pytest tests/others -raP --timeout 600 -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
+  test-oldest:
+    desc: The backends with the oldest supported release of each framework, in a temporary environment (OLDEST_VENV=folder keeps it)
+    cmds: ["{{.PYTHON}} -m tests.oldest {{.CLI_ARGS}}"]
+
   sim:
     desc: Random clusters under faults in virtual time (SEEDS=300); a failing seed is shrunk to a file that replays it
     cmds:

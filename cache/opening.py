@@ -32,6 +32,7 @@ from cache.options import (
     split_url,
     unknown,
 )
+from cache.stand_ins import folder_of_tests, stand_in
 
 if TYPE_CHECKING:
     from urllib.parse import SplitResult
@@ -95,6 +96,8 @@ def open_cache(
     scheme = SCHEMES.get(parts.scheme)
     if scheme is None:
         raise ConfigError(unknown("scheme", parts.scheme, SCHEMES))
+    if parts.scheme not in ("local", "null") and (folder := folder_of_tests()):
+        return _open_cluster(*stand_in(parts, options, folder))
     return scheme(parts, options)
 
 

@@ -33,6 +33,7 @@ from cache.forks import watch
 from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, SetOptions, V
 from cache.keys import K, Key, Ttl, check_keys, check_tags
 from cache.opening import open_cache
+from cache.stand_ins import folder_of_tests
 from cache.threads import running_loop
 
 if TYPE_CHECKING:
@@ -85,7 +86,9 @@ class SyncCache(Generic[V]):
     """
 
     # The process has one registry, because frameworks construct backends from a URL alone.
-    _shared: ClassVar[dict[str, tuple[SyncCache, SyncCache]]] = {}
+    _shared: ClassVar[dict[object, tuple[SyncCache, SyncCache]]] = {}
+    _shared_options: ClassVar[list[dict[str, object]]] = [{}]
+    """Numbers the sets of options, whose values need not be hashable."""
 
     def __init__(
         self,
@@ -116,17 +119,25 @@ class SyncCache(Generic[V]):
         return opened
 
     @staticmethod
-    def shared(url: str, *, blocking: Blocking = "raise") -> SyncCache[Any]:  # Any: as `cache.open`
-        """Return this process's one cache for `url`. The first call opens it.
+    def shared(
+        url: str,
+        *,
+        blocking: Blocking = "raise",
+        **options: Any,  # Any: as `cache.open`
+    ) -> SyncCache[Any]:
+        """Return this process's one cache for `url` and `options`. The first call opens it.
 
         The backends in `cache.integrations` use these caches. `close` closes the cache for all its users,
         and the next call opens a new one. Entering the closed cache again does not make it the shared one.
         """
-        handles = SyncCache._shared.get(url)
+        if options not in SyncCache._shared_options:
+            SyncCache._shared_options.append(options)
+        key = url, SyncCache._shared_options.index(options), folder_of_tests()
+        handles = SyncCache._shared.get(key)
         if handles is None:  # If two threads race, one discards its cache, which has not started.
-            raising, allowing = SyncCache.open(url), SyncCache.__new__(SyncCache)
+            raising, allowing = SyncCache.open(url, **options), SyncCache.__new__(SyncCache)
             allowing._serve(raising.cache, blocking="allow")
-            handles = SyncCache._shared.setdefault(url, (raising, allowing))
+            handles = SyncCache._shared.setdefault(key, (raising, allowing))
         return handles[_is_allowed(blocking)]
 
     def _serve(
@@ -425,9 +436,9 @@ class SyncCache(Generic[V]):
         """Close the cache until `with` opens it again. Idempotent. Closing a namespace does nothing."""
         if not self._is_view:
             self._engine.close()
-            for url, handles in self._shared.copy().items():
+            for key, handles in self._shared.copy().items():
                 if self in handles:
-                    self._shared.pop(url, None)
+                    self._shared.pop(key, None)
 
     # -- further features --------------------------------------------------------------------
 

@@ -19,10 +19,12 @@ from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.decorator.tasks import Work
 from cache.durations import DEFAULT
 from cache.entries import ABSENT, CacheEntry
+from cache.errors import CodecError
 from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
+from cache.transactions import after_commits, open_transactions
 from cache.waits import detached_context
 
 REFRESH_THREADS: Final = 4
@@ -140,9 +142,33 @@ class BlockingCalls(Decisions[Future[Any]]):
         return load.loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
+        if not (transactions := self._transactions()):
+            return self._share(load, min_ttl)
+        # The result may be rolled back, so neither the cache nor a waiting caller gets it. It cannot be
+        # stored at the commit either, because its key may have been invalidated by then.
+        value = self._load(load).value
+        later = Load(call)
+        later.is_reload = load.is_reload
+        after_commits(transactions, partial(self._share_after_commit, later, min_ttl))
+        if self.plan.root is not None:
+            with suppress(CodecError):
+                return self.plan.root._as_read(value)
+        return value
+
+    def _transactions(self) -> list[Any]:
+        return open_transactions() if self.plan.settings.on_commit else []
+
+    def _share(self, load: Load, min_ttl: float) -> Any:
         factory = CachedFactory(self._load, load)
-        ttl, tags = self._policy.row_ttl(), self.plan.tags(call)
-        return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
+        ttl, tags = self._policy.row_ttl(), self.plan.tags(load.call)
+        return self.cache.get_or_set(load.call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
+
+    def _share_after_commit(self, load: Load, min_ttl: float) -> None:
+        try:
+            self._share(load, min_ttl)
+        except Exception as error:  # noqa: BLE001  # It would make a committed transaction look failed.
+            with self._lock:
+                self._policy.reload_failed(load.call.key, error)
 
     async def _request(
         self,
@@ -155,6 +181,8 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     async def _call_without_cache(self, call: Call) -> Any:
         """Call the function once for all threads of this process that wait for the key."""
+        if self._transactions():
+            return self._load(Load(call)).value
         self._flights.follow_invalidations()
         load, tags = partial(self._load, Load(call)), tuple(self.plan.tags(call))
         return self._flights.run_blocking(call.key, load, tags=tags).value

@@ -52,6 +52,10 @@ class CachedOptions(TypedDict, total=False):
     """Give each caller its own copy of containers, dataclasses, models and web responses. The default is
     True. False makes local hits of large results faster, and is safe if no caller changes them.
     """
+    on_commit: bool
+    """Inside Django's `atomic`, give a result only to its caller, and load it for the cache after the commit.
+    The default is True. False suits a function whose result does not depend on the database.
+    """
     clock: Clock
     """Measures load durations and pauses; for tests."""
     rng: Random
@@ -75,6 +79,7 @@ class Settings:
     jitter: float
     timeout: float | None
     copy: bool
+    on_commit: bool
     clock: Clock
     rng: Random
 
@@ -115,6 +120,7 @@ def check_options(options: CachedOptions) -> Settings:
         jitter=options.get("jitter", 0.0),
         timeout=_parsed("timeout", options.get("timeout", TIMEOUT)),
         copy=options.get("copy", True),
+        on_commit=options.get("on_commit", True),
         clock=options.get("clock") or SystemClock(),
         rng=options.get("rng") or Random(),
     )

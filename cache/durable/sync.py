@@ -10,7 +10,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
 
 from cache.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
 from cache.durable.app import App
-from cache.durable.commits import Deferred, after_commits, open_transactions
+from cache.durable.commits import Deferred
 from cache.durable.config import Duration, seconds
 from cache.durable.data.requests import Submit
 from cache.durable.databases.memory import InMemory
@@ -25,6 +25,7 @@ from cache.durable.worker.branch import Branch
 from cache.errors import ClosedError, WrongLoopError
 from cache.forks import watch
 from cache.threads import late_lock
+from cache.transactions import after_commits, open_transactions
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import pickle
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any  # cachelib stores values of every type.
 
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
-from cache.integrations.stored import add, incr, pack, read, read_many, store, store_many
+from cache.entries import ABSENT
+from cache.integrations.stored import add, incr, load, pack, read, read_many, store, store_many
 from cache.sync import SyncCache
 
 Timeout = int | timedelta | None
@@ -64,6 +66,14 @@ class Cache(BaseCache):
     def add(self, key: object, value: object, timeout: Timeout = None) -> bool:
         packed = pack(value, self.serializer.dumps)
         return packed is not None and add(self._cache, f"{key}", packed, self._ttl(timeout))
+
+    def get_or_set(self, key: object, factory: Callable[[], Any], timeout: Timeout = None) -> Any:
+        """Return the value of `key`. If it is absent, one caller among all workers runs `factory`."""
+        value = read(self._cache, f"{key}", self.serializer.loads, ABSENT)
+        if value is ABSENT:
+            codec = self.serializer.dumps, self.serializer.loads
+            value = load(self._cache, f"{key}", factory, self._ttl(timeout), *codec)
+        return value
 
     def inc(self, key: object, delta: int = 1) -> int:
         # A counter in Redis does not expire either.

@@ -1,19 +1,47 @@
-"""A backend for Django's `CACHES`."""
+"""A backend for Django's `CACHES`, with the methods that django-redis adds to Django's."""
 
 from __future__ import annotations
 
+import functools
+import math
+import os
 import pickle
-from collections.abc import Iterable, Mapping
-from typing import Any  # Django stores any value, and its default timeout is a bare object.
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from itertools import islice
+from typing import Any, Final, TypeVar, cast  # Django stores any value, and has no types.
+from urllib.parse import parse_qsl
 
 from asgiref.sync import sync_to_async
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.conf import settings
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 
-from cache.errors import ConfigError
-from cache.integrations.stored import add, incr, pack, read, read_many, store, store_many
+from cache.durations import parse_ttl
+from cache.entries import ABSENT
+from cache.errors import ConfigError, IndeterminateError, RejectedError, WrongTypeError
+from cache.integrations.entry_lock import EntryLock
+from cache.integrations.stored import add, incr, load, pack, read, read_many, store, store_many
+from cache.logs import GuardedLogger
+from cache.options import FLAG, SECONDS, or_none, read_options, split_url
 from cache.sync import SyncCache
 
+logger = GuardedLogger(__name__)
+
 Version = int | None
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+OUTAGES: Final = (RejectedError, IndeterminateError)
+"""The errors that `IGNORE_EXCEPTIONS` hides. Mistakes of the caller are not among them."""
+
+READ_HERE: Final = {"ttl": or_none(SECONDS), "ignore_exceptions": FLAG}
+MARK: Final = "CacheGridKeyMark"
+"""Stands for a key, to show what a `KEY_FUNCTION` puts around it."""
+
+DELETE_KEYS: Final = 1000
+LOG_INTERVAL: Final = 60
 
 
 def _in_thread(name: str) -> Any:
@@ -23,72 +51,285 @@ def _in_thread(name: str) -> Any:
     return call
 
 
+def _ignorable(fallback: Callable[[], object] = lambda: None) -> Callable[[Method], Method]:
+    """Make a method return `fallback()` in an outage, if the backend has `IGNORE_EXCEPTIONS`."""
+
+    def decorate(method: Method) -> Method:
+        @functools.wraps(method)
+        def call(self: Cache, *args: object, **kwargs: object) -> object:
+            try:
+                return method(self, *args, **kwargs)
+            except OUTAGES as error:
+                self._ignore(error)
+                return fallback()
+
+        return cast(Method, call)
+
+    return decorate
+
+
 class Cache(BaseCache):
-    """Stores pickled values in the cache whose URL is `LOCATION`."""
+    """Stores pickled values in the cache whose URL is `LOCATION`. `OPTIONS` override those of the URL."""
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
         super().__init__(params)
-        if params.get("OPTIONS"):
-            raise ConfigError("OPTIONS: put options into LOCATION, as in ?max_entries=1000")
+        options = {name.lower(): value for name, value in params.get("OPTIONS", {}).items()}
+        parts = split_url(location)
+        given = dict(parse_qsl(parts.query)) | options
+        own = {name: given[name] for name in READ_HERE if name in given}
+        own = read_options(parts.scheme, "", own, READ_HERE)
+        if "ttl" in own and not {"TIMEOUT", "timeout"} & params.keys():
+            self.default_timeout = parse_ttl(own["ttl"])
+        for_all = settings.configured and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False)
+        self._ignore_exceptions = own.get("ignore_exceptions", for_all)
+        options.pop("ignore_exceptions", None)
         # Django constructs a backend for each thread, and under ASGI for each request.
-        self._cache = SyncCache.shared(location, blocking="allow")
+        self._open = functools.partial(SyncCache.shared, location, blocking="allow", **options)
+        self._opened, self._pid = self._open(), os.getpid()
+
+    @property
+    def shared(self) -> SyncCache[Any]:
+        """The cache behind this backend, for tags, `cached` and its other features."""
+        if self._pid != os.getpid():  # A worker of a parallel test run has a cache of its own.
+            self._opened, self._pid = self._open(), os.getpid()
+        return self._opened
 
     def _ttl(self, timeout: Any) -> float | None:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if isinstance(timeout, timedelta):
+            return timeout.total_seconds()
         return None if timeout is None else float(timeout)  # Django's Redis backend accepts "60".
 
-    def get(self, key: str, default: object = None, version: Version = None) -> Any:
-        return read(self._cache, self.make_and_validate_key(key, version), pickle.loads, default)
+    def _ignore(self, error: Exception) -> None:
+        if not self._ignore_exceptions:
+            raise error
+        _log_ignored(type(error).__name__, int(time.monotonic() // LOG_INTERVAL))
 
+    @contextmanager
+    def _ignoring(self) -> Iterator[None]:
+        try:
+            yield
+        except OUTAGES as error:
+            self._ignore(error)
+
+    def get(self, key: str, default: object = None, version: Version = None) -> Any:
+        try:
+            return read(
+                self.shared, self.make_and_validate_key(key, version), pickle.loads, default
+            )
+        except OUTAGES as error:
+            self._ignore(error)
+            return default
+
+    @_ignorable(dict)
     def get_many(self, keys: Iterable[str], version: Version = None) -> dict[str, Any]:
         names = {self.make_and_validate_key(key, version): key for key in keys}
-        found = read_many(self._cache, names, pickle.loads)
+        found = read_many(self.shared, names, pickle.loads)
         return {key: found[name] for name, key in names.items() if name in found}
 
+    def get_or_set(
+        self, key: str, default: object, timeout: Any = DEFAULT_TIMEOUT, version: Version = None
+    ) -> Any:
+        if not callable(default):
+            return super().get_or_set(key, default, timeout, version)
+        if (value := self.get(key, ABSENT, version)) is not ABSENT:
+            return value
+        name, ttl = self.make_key(key, version), self._ttl(timeout)
+        value = load(self.shared, name, default, ttl, pickle.dumps, pickle.loads, self._ignoring)
+        return self.get(
+            key, value, version
+        )  # A write during the load wins, as in Django's backends.
+
+    @_ignorable()
     def has_key(self, key: str, version: Version = None) -> bool:
-        return self._cache.exists(self.make_and_validate_key(key, version))
+        return self.shared.exists(self.make_and_validate_key(key, version))
 
+    @_ignorable()
     def set(
-        self, key: str, value: object, timeout: Any = DEFAULT_TIMEOUT, version: Version = None
-    ) -> None:
+        self,
+        key: str,
+        value: object,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: Version = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Store a value: with `nx` only if the key is absent, and with `xx` only if it is present."""
+        if nx and xx:
+            raise ConfigError(
+                "nx and xx: a key cannot be both absent and present; give one of them"
+            )
         name, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
-        store(self._cache, name, pack(value, pickle.dumps), ttl)
+        packed = pack(value, pickle.dumps)
+        if nx:
+            return add(self.shared, name, packed, ttl)
+        if xx and ttl is not None and ttl <= 0:
+            return self.shared.delete(name)
+        if xx:
+            return self.shared.replace(name, packed, ttl=ttl)
+        store(self.shared, name, packed, ttl)
+        return True
 
+    @_ignorable()
     def set_many(
         self, data: Mapping[str, object], timeout: Any = DEFAULT_TIMEOUT, version: Version = None
     ) -> list[str]:
         name = self.make_and_validate_key
         items = {name(key, version): pack(value, pickle.dumps) for key, value in data.items()}
-        store_many(self._cache, items, self._ttl(timeout))
+        store_many(self.shared, items, self._ttl(timeout))
         return []
 
+    @_ignorable()
     def add(
         self, key: str, value: object, timeout: Any = DEFAULT_TIMEOUT, version: Version = None
     ) -> bool:
         name = self.make_and_validate_key(key, version)
-        return add(self._cache, name, pack(value, pickle.dumps), self._ttl(timeout))
+        return add(self.shared, name, pack(value, pickle.dumps), self._ttl(timeout))
 
+    @_ignorable()
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: Version = None) -> bool:
         name, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
-        return self._cache.touch(name, ttl) if ttl is None or ttl > 0 else self._cache.delete(name)
+        return self.shared.touch(name, ttl) if ttl is None or ttl > 0 else self.shared.delete(name)
 
-    def incr(self, key: str, delta: int = 1, version: Version = None) -> int:
+    @_ignorable()
+    def incr(
+        self, key: str, delta: int = 1, version: Version = None, *, ignore_key_check: bool = False
+    ) -> int:
+        name, initial = self.make_and_validate_key(key, version), 0 if ignore_key_check else None
         try:
-            return incr(self._cache, self.make_and_validate_key(key, version), delta, initial=None)
+            return incr(self.shared, name, delta, initial=initial, ttl=None)
         except KeyError:
             raise ValueError(f"key {key!r} is absent; create it with add") from None
+        except WrongTypeError:
+            if (total := self._incr_long(name, delta)) is None:
+                raise
+            return total
 
+    def _incr_long(self, name: str, delta: int) -> int | None:
+        """Add to an integer beyond 64 bits, which is a pickle. Return None for any other value."""
+        while entry := self.shared.get_entry(name):
+            value = read(self.shared, name, pickle.loads)
+            if type(value) is not int or type(delta) is not int:
+                break
+            total = pack(value + delta, pickle.dumps)
+            if self.shared.set(name, total, if_version=entry.version, keep_ttl=True):
+                return value + delta
+        return None
+
+    @_ignorable()
     def delete(self, key: str, version: Version = None) -> bool:
-        return self._cache.delete(self.make_and_validate_key(key, version))
+        return self.shared.delete(self.make_and_validate_key(key, version))
 
-    def delete_many(self, keys: Iterable[str], version: Version = None) -> None:
-        self._cache.delete_many([self.make_and_validate_key(key, version) for key in keys])
+    @_ignorable()
+    def delete_many(self, keys: Iterable[str], version: Version = None) -> int | None:
+        names = [self.make_and_validate_key(key, version) for key in keys]
+        return self.shared.delete_many(names) if names else None
 
+    @_ignorable()
     def clear(self) -> None:
-        self._cache.clear()
+        """Remove all versions of the keys with this `KEY_PREFIX`; with a `KEY_FUNCTION`, the whole map."""
+        if self.key_func is default_key_func:
+            self.shared._run(self.shared.cache._clear_prefix, f"{self.key_prefix}:")
+        else:  # Nothing tells which keys it has made, and a missed one would be a stale value.
+            self.shared.clear()
 
-    # The inherited `aincr` loses concurrent updates, and the others make one call for each key.
+    # The inherited `aincr` loses concurrent updates, `aget_or_set` loads in every caller, and the others
+    # make one call for each key.
     aincr = _in_thread("incr")
+    aget_or_set = _in_thread("get_or_set")
     aget_many = _in_thread("get_many")
     aset_many = _in_thread("set_many")
     adelete_many = _in_thread("delete_many")
+
+    # -- what django-redis adds --------------------------------------------------------------
+
+    def lock(self, key: str, version: Version = None, *args: Any, **options: Any) -> EntryLock:
+        """Return the lock of `key`. `EntryLock` has the other arguments."""
+        return EntryLock(self.shared, self.make_and_validate_key(key, version), *args, **options)
+
+    def ttl(self, key: str, version: Version = None) -> int | None:
+        """Return the seconds that `key` has left: 0 if it is absent, and None if it does not expire."""
+        return self._left(key, version, 1)
+
+    def pttl(self, key: str, version: Version = None) -> int | None:
+        """Like `ttl`, in milliseconds."""
+        return self._left(key, version, 1000)
+
+    @_ignorable()
+    def _left(self, key: str, version: Version, per_second: int) -> int | None:
+        seconds = self.shared.ttl(self.make_and_validate_key(key, version)) or 0.0
+        return None if seconds == math.inf else math.ceil(round(seconds * per_second, 2))
+
+    def expire(self, key: str, timeout: Any, version: Version = None) -> bool:
+        """Give `key` a new time to live; return whether it is present."""
+        return self.touch(key, timeout, version)
+
+    def pexpire(self, key: str, timeout: Any, version: Version = None) -> bool:
+        """Like `expire`, with a number as milliseconds."""
+        seconds = timeout / 1000 if isinstance(timeout, int | float) else timeout
+        return self.touch(key, seconds, version)
+
+    def expire_at(self, key: str, when: float | datetime, version: Version = None) -> bool:
+        """Like `expire`, with a `datetime` or a Unix time."""
+        instant = when.timestamp() if isinstance(when, datetime) else when
+        return self.touch(key, instant - time.time(), version)
+
+    def pexpire_at(self, key: str, when: float | datetime, version: Version = None) -> bool:
+        """Like `expire_at`, with a number as milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
+
+    def persist(self, key: str, version: Version = None) -> bool:
+        """Remove the time to live of `key`; return whether it is present."""
+        return self.touch(key, None, version)
+
+    def iter_keys(
+        self, search: str, itersize: int | None = None, version: Version = None
+    ) -> Iterator[str]:
+        """Yield the keys that match a pattern of Redis, such as `user:*`. `itersize` has no effect."""
+        head, tail = self._around(version, None)
+        with self._ignoring():
+            for name in self._scan(head, search, tail):
+                yield name.removeprefix(head).removesuffix(tail)
+
+    def keys(self, search: str, version: Version = None) -> list[str]:
+        """Return the keys of `iter_keys`."""
+        return list(self.iter_keys(search, version=version))
+
+    @_ignorable()
+    def delete_pattern(
+        self,
+        pattern: str,
+        version: Version = None,
+        prefix: str | None = None,
+        itersize: int | None = None,
+    ) -> int:
+        """Remove the keys of `iter_keys`, or those under another `prefix`; return how many."""
+        head, tail = self._around(version, prefix)
+        names, count = self._scan(head, pattern, tail), 0
+        while batch := list(islice(names, itersize or DELETE_KEYS)):
+            count += self.shared.delete_many(batch)
+        return count
+
+    def _around(self, version: Version, prefix: str | None) -> tuple[str, str]:
+        """Return the text before and after a key in its stored name."""
+        prefix = self.key_prefix if prefix is None else prefix
+        made = self.key_func(MARK, prefix, self.version if version is None else version)
+        head, mark, tail = made.partition(MARK)
+        if not mark:
+            raise ConfigError(
+                "KEY_FUNCTION: it hashes or changes keys, so no pattern can find them; use one that "
+                "only adds text to a key"
+            )
+        return head, tail
+
+    def _scan(self, head: str, pattern: str, tail: str) -> Iterator[str]:
+        before, after = (re.sub(r"[*?\[\\]", r"\\\g<0>", text) for text in (head, tail))
+        names = self.shared.scan(head, match=before + pattern + after)
+        return (name for name in names if isinstance(name, str))
+
+
+@functools.lru_cache(16)
+def _log_ignored(kind: str, _interval: int) -> None:
+    """Log each kind of error once in an interval, for all backends of this process."""
+    logger.warning("cache.exception_ignored error=%s", kind)

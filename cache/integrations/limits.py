@@ -10,6 +10,9 @@ from cache.errors import CacheError
 from cache.integrations.rate import count_hit
 from cache.sync import SyncCache
 
+if not hasattr(base, "SlidingWindowCounterSupport"):
+    raise ImportError("the storage of cachegrid needs limits 4.1 or later; upgrade limits")
+
 
 class Storage(
     base.Storage,
@@ -28,8 +31,11 @@ class Storage(
         shared = SyncCache.shared(uri.removeprefix("cachegrid+"), blocking="allow")
         self._cache: SyncCache[int] = shared.namespace(key_prefix)
 
-    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return self._cache.incr(key, amount, ttl=expiry)
+    def incr(self, key: str, expiry: int, amount: int = 1, *, elastic_expiry: bool = False) -> int:
+        count = self._cache.incr(key, amount, ttl=expiry)
+        if elastic_expiry:  # A strategy of limits 4, in which each hit restarts the window.
+            self._cache.touch(key, expiry)
+        return count
 
     def get(self, key: str) -> int:
         return self._cache.get(key, 0)

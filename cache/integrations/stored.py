@@ -5,11 +5,12 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any  # Frameworks store values of every type.
 
 from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError, WrongTypeError
+from cache.flights import Loaded
 from cache.keys import INT64_MAX, INT64_MIN
 from cache.sync import SyncCache
 from cache.unusable_values import Unusable
@@ -80,6 +81,45 @@ def add(cache: SyncCache, key: str, value: object, ttl: float | None) -> bool:
     if ttl is not None and ttl <= 0:
         return not cache.exists(key)
     return cache.add(key, value, ttl=ttl)
+
+
+def load(
+    cache: SyncCache,
+    key: str,
+    factory: Callable[[], object],
+    ttl: float | None,
+    dumps: Callable[[Any], bytes | None],
+    loads: Callable[[bytes], Any],
+    failures: Callable[[], AbstractContextManager[object]] = nullcontext,
+) -> Any:
+    """Return the value of a key that a read has missed. One caller among all workers runs `factory`.
+
+    If that raises, each waiting caller runs its own, because an exception such as a model's `DoesNotExist`
+    cannot travel between processes. `failures` surrounds the call of the cache, and may suppress its error.
+    """
+    if ttl is not None and ttl <= 0:
+        return factory()
+    made: list[object] = []
+    errors: list[Exception] = []
+
+    def make() -> Loaded[int | bytes | None]:
+        try:
+            made.append(factory())
+            packed = pack(made[-1], dumps)
+        except Exception as error:  # noqa: BLE001  # It is raised below.
+            errors.append(error)
+            packed = None
+        return Loaded(packed, store=packed is not None)
+
+    stored = None
+    with failures():
+        stored = cache.get_or_set(key, make, ttl=ttl)
+    if errors:
+        raise errors.pop()
+    if made:
+        return made[-1]
+    value = ABSENT if stored is None else _unpack(cache, key, stored, loads)
+    return factory() if value is ABSENT else value
 
 
 def incr(cache: SyncCache, key: str, delta: int, **options: Any) -> int:

@@ -38,6 +38,10 @@ sessions = import_module("sessions_tests.tests")
 class TestBackend(caches.BaseCacheTests, TestCase):
     incr_decr_type_error = redis.ResponseError if IS_REDIS else TypeError
 
+    def tearDown(self):
+        for alias in settings.CACHES:  # The suite expects one `clear` to cover all prefixes.
+            caches.caches[alias].clear()
+
 
 @override_settings(CACHES={"default": BASE, "other": {**BASE, "KEY_PREFIX": "other", "TIMEOUT": 1}})
 class TestMiddleware(caches.CacheMiddlewareTest):

@@ -1,0 +1,79 @@
+"""Keeps a Django project's tests away from the caches of its running site, as Django does for databases.
+
+The rule is applied where a URL is opened, because modules open caches before a test runner sets anything up.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final  # Any: options, as `cache.open` takes them
+from urllib.parse import SplitResult, parse_qsl
+
+# ruff: noqa: PLC0415  (only tests need these modules)
+
+VARIABLE: Final = "CACHE_TEST_DIRECTORY"
+"""Passes the folder of a test run to the processes that it starts. With `off`, URLs mean what they say."""
+
+KEPT: Final = ("ttl", "serializer", "setup", "maps", "stores")
+"""The options that shape what a program sees. The others concern places, ports and capacity."""
+
+
+def folder_of_tests() -> str | None:
+    """Return the folder for the caches of this test run or of its parallel worker; None outside tests."""
+    folder = os.environ.get(VARIABLE)
+    if folder == "off" or not (folder or _is_test_run()):
+        return None
+    if not folder:
+        import tempfile
+
+        folder = tempfile.mkdtemp(prefix="cachegrid-test-")
+        atexit.register(_remove, folder, os.getpid())
+    if (worker := _worker()) and Path(folder).name != worker:
+        folder = str(Path(folder, worker))
+    os.environ[VARIABLE] = folder
+    return folder
+
+
+def stand_in(
+    parts: SplitResult, options: Mapping[str, Any], folder: str
+) -> tuple[SplitResult, dict[str, Any]]:
+    """Return the URL and the options of a cache on this host, below `folder`, that replaces a shared one."""
+    import hashlib
+
+    given = dict(parse_qsl(parts.query)) | dict(options)
+    place = repr((parts.netloc, str(given.get("directory"))))
+    own = Path(folder, hashlib.sha256(place.encode()).hexdigest()[:8])
+    own.mkdir(mode=0o700, parents=True, exist_ok=True)
+    name = parts.path.strip("/").replace("/", "-") or "default"
+    path = parts.path if parts.netloc == "siblings" else f"/test/{name}"
+    kept = {option: given[option] for option in KEPT if option in given}
+    url = SplitResult("cluster", "siblings", path, "", "")
+    return url, kept | {"directory": str(own), "data_dir": str(own / "data")}
+
+
+def _is_test_run() -> bool:
+    if "django.conf" not in sys.modules:
+        return False
+    if "pytest_django" in sys.modules:  # It loads the settings first, if the project has any.
+        return bool(os.environ.get("DJANGO_SETTINGS_MODULE"))
+    return sys.argv[1:2] == ["test"] and "django.core.management" in sys.modules
+
+
+def _worker() -> str | None:
+    if not any(argument.startswith("--parallel") for argument in sys.argv):
+        return os.environ.get("PYTEST_XDIST_WORKER")
+    from multiprocessing import current_process
+
+    name = current_process().name
+    return name if "PoolWorker" in name else None
+
+
+def _remove(folder: str, owner: int) -> None:
+    import shutil
+
+    if os.getpid() == owner:  # A forked child inherits the hook.
+        shutil.rmtree(folder, ignore_errors=True)

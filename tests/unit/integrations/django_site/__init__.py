@@ -1,0 +1,1 @@
+"""A Django project for `manage.py test`."""

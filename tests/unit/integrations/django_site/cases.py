@@ -1,0 +1,92 @@
+"""The tests of the project."""
+
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+from django.conf import settings
+from django.core.cache import cache, caches
+from django.db import connection, transaction
+from django.test import SimpleTestCase, TransactionTestCase
+
+from cache import SyncCache, cached
+
+shop = SyncCache.shared(settings.URL)
+
+
+class Isolation(SimpleTestCase):
+    def test_the_site_is_out_of_reach(self):
+        assert cache.get("live") is None
+        assert shop.get(":1:live") is None
+        cache.clear()
+        cache.set("made", 1)
+        with shop.consistent_lock("l"):
+            shop.set("made", 1)
+
+    def test_a_parallel_worker_has_its_own_cache(self):
+        caches["default"].shared.set("mine", 1)
+        is_apart = os.environ["START_METHOD"] == "fork"  # `shop` is then that of the parent.
+        assert shop.exists("mine") != is_apart
+
+    def test_a_child_process_shares_the_cache_of_its_test(self):
+        assert cache.get("child") is None
+        script = f"import cache; cache.SyncCache.open({settings.URL!r}).set(':1:child', 1)"
+        subprocess.run([sys.executable, "-c", script], check=True)
+        assert 1 == cache.get("child")
+
+
+def run(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchone()
+
+
+@cached(shop, key="price")
+def price():
+    return run("SELECT price FROM item")[0]
+
+
+@cached(shop, key="rate", on_commit=False)
+def rate():
+    return 1
+
+
+class Transactions(TransactionTestCase):
+    def setUp(self):
+        run("CREATE TABLE item AS SELECT 1 AS price")
+        self.addCleanup(run, "DROP TABLE IF EXISTS item")
+        price.invalidate()
+
+    def test_a_rolled_back_result_reaches_nobody_else(self):
+        for call in (price, price.refresh):
+            with suppress(KeyError), transaction.atomic(), ThreadPoolExecutor() as other:
+                run("UPDATE item SET price = 2")
+                assert 2 == call()
+                assert other.submit(shop.get, "price").result() != 2
+                raise KeyError
+            assert 1 == price()
+
+    def test_the_commit_fills_the_cache_with_what_was_committed(self):
+        with transaction.atomic():
+            assert 1 == price()
+            run("UPDATE item SET price = 3")
+        assert 3 == shop.get("price")
+
+    def test_a_refresh_takes_effect_at_the_commit(self):
+        assert 1 == price()
+        with transaction.atomic():
+            run("UPDATE item SET price = 3")
+            assert (3, 1) == (price.refresh(), shop.get("price"))
+        assert 3 == shop.get("price")
+
+    def test_a_failed_load_does_not_fail_the_commit(self):
+        with self.assertLogs("cache", "DEBUG"), transaction.atomic():
+            price()
+            run("DROP TABLE item")
+        assert not shop.exists("price")
+
+    def test_a_function_may_store_at_once(self):
+        with transaction.atomic():
+            assert rate() == shop.get("rate")

@@ -1,0 +1,15 @@
+"""The settings of the project. It writes to its cache before a test runner has set anything up."""
+
+import multiprocessing
+import os
+
+from cache import SyncCache
+
+URL = os.environ["SITE_URL"]
+CACHES = {"default": {"BACKEND": "cache.integrations.django.Cache", "LOCATION": URL}}
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+USE_TZ = True
+
+SyncCache.open(URL).set("early", 1)
+if os.environ["START_METHOD"]:
+    multiprocessing.set_start_method(os.environ["START_METHOD"], force=True)

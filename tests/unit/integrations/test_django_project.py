@@ -1,0 +1,37 @@
+"""`manage.py test` in a project whose site is running."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cache import SyncCache
+
+pytestmark = pytest.mark.slow
+
+SITE = "tests.unit.integrations.django_site"
+
+
+@pytest.mark.parametrize("start", ["", "fork", "spawn"])
+def test_tests_pass_and_leave_the_cache_of_the_site_alone(tmp_path, start):
+    url = f"cluster://siblings/site?directory={tmp_path}/site"
+    (scratch := tmp_path / "scratch").mkdir()
+    env = {"DJANGO_SETTINGS_MODULE": f"{SITE}.settings", "SITE_URL": url, "START_METHOD": start}
+    command = [sys.executable, "-m", "django", "test", f"{SITE}.cases"]
+    with SyncCache.open(url) as site:
+        site.set(":1:live", 1)
+        done = subprocess.run(
+            command + ["--parallel=2"] * bool(start),
+            cwd=Path(__file__).parents[3],
+            env=os.environ | env | {"TMPDIR": str(scratch)},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+        assert 0 == done.returncode, done.stderr
+        assert "Ran 0" not in done.stderr
+        assert {":1:live": 1} == dict(site.items())
+    assert [] == list(scratch.glob("cachegrid-*"))
