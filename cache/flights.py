@@ -105,6 +105,7 @@ class ThreadFlight(Flight[V]):
     def __init__(self, key: Key, tags: tuple[str, ...]) -> None:
         super().__init__(key, tags, None)
         self.waiter_count = 1
+        self.has_begun = True
         self.done = threading.Event()
         self.loaded: Loaded[V] | None = None
         self.error: Exception | None = None
@@ -266,6 +267,7 @@ class SingleFlight(Generic[V]):
                         self.loading[key] = own
                         break
                     flight.waiter_count += 1
+                    flight.has_late_caller = True
                 with flight.waits.awaited():
                     flight.done.wait()
                 if needs_new_load:

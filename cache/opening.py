@@ -5,7 +5,7 @@
     cluster://127.0.0.1:7400/users      a map of a cluster, which this process joins as a member
     cluster://siblings/app              the same, shared by the processes of one application on a host
     client://10.0.0.1:7400/users        a map of a cluster, accessed as a client
-    redis://127.0.0.1:6379/0            a Redis or Valkey server (`rediss`, `redis+unix`, `redis+cluster`)
+    redis://127.0.0.1:6379/0            Redis or Valkey (also `rediss`, `+unix`, `+cluster`, `+sentinel`)
 
 The modules of each mode are imported on first use.
 """
@@ -156,7 +156,7 @@ SCHEMES: Final[Mapping[str, Opener]] = {
         (
             f"{engine}{kind}"
             for engine in ("redis", "valkey")
-            for kind in ("", "s", "+unix", "+cluster", "s+cluster")
+            for kind in ("", "s", "+unix", "+cluster", "s+cluster", "+sentinel", "s+sentinel")
         ),
         _open_redis,
     ),

@@ -28,6 +28,8 @@ SLOTS: Final = 16_384
 class RedisServer:
     """One redis-server without persistence. `close` stops it."""
 
+    READY = "Ready to accept connections"
+
     def __init__(self, *options: str, port: int | None = None, is_clustered: bool = False) -> None:
         self.port = port or free_port()
         self._folder = tempfile.TemporaryDirectory(prefix="pcredis")
@@ -48,7 +50,7 @@ class RedisServer:
         fixed = ("--port", str(self.port), "--bind", "127.0.0.1", "--save", "")
         place = ("--dir", self._folder.name, "--unixsocket", self.socket_path)
         self.process = subprocess.Popen(
-            ["redis-server", *fixed, *place, *self._options],
+            ["redis-server", *self._first_arguments(), *fixed, *place, *self._options],
             stdout=subprocess.PIPE,
             stdin=subprocess.DEVNULL,
             text=True,
@@ -59,7 +61,10 @@ class RedisServer:
             target=self._read, args=(self.process.stdout,), daemon=True
         )
         self._reading.start()
-        self.wait_for_line("Ready to accept connections")
+        self.wait_for_line(self.READY)
+
+    def _first_arguments(self) -> tuple[str, ...]:
+        return ("--repl-diskless-sync-delay", "0")
 
     def _read(self, out: IO[str]) -> None:
         with out:
@@ -124,6 +129,21 @@ class RedisServer:
         """Kill the server and remove its files."""
         self.kill()
         self._folder.cleanup()
+
+
+class Sentinel(RedisServer):
+    """A sentinel that monitors `primary` under the name "main", and decides alone."""
+
+    READY = "+monitor master"
+
+    def __init__(self, primary: RedisServer, *lines: str) -> None:
+        self._configuration = [f"sentinel monitor main 127.0.0.1 {primary.port} 1", *lines]
+        super().__init__()
+
+    def _first_arguments(self) -> tuple[str, ...]:
+        path = Path(self._folder.name) / "sentinel.conf"
+        path.write_text("\n".join(self._configuration) + "\n")
+        return (str(path), "--sentinel")
 
 
 class RedisServers:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-TOOLS: Final = ("hiredis", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
+TOOLS: Final = ("hiredis", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "redis")
 TESTS: Final = ("-mnot slow", "tests/unit/test_codec.py", "tests/integration/cluster/test_crash.py")
 FIRST_USE: Final = """
 import os, cache

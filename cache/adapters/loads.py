@@ -11,29 +11,33 @@ waiting, because later callers have not seen the load's token.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import secrets
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import msgpack
 
-from cache.adapters.connection import Word
-from cache.adapters.layout import LEASE, milliseconds
+from cache.adapters.layout import LEASE, Values, milliseconds
 from cache.adapters.scripts import BEGIN_LOAD, END_LOAD, RENEW_LOAD, Script
-from cache.adapters.state import LoopState
+from cache.adapters.server import Reply, Word
+from cache.adapters.sessions import Session
+from cache.cached_factory import limit_of
+from cache.engines import run_factory
 from cache.errors import CacheError, LoaderError
-from cache.flights import Factory, Loaded
+from cache.features.drivers import Timer, drive, sleep
+from cache.flights import Factory, Loaded, ThreadFlight, load_value
 from cache.keys import Key
-from cache.load_attempts import LEASE_SECONDS, Attempt
-from cache.logs import GuardedLogger
-from cache.remote_errors import unpack_error
+from cache.remote_errors import pack_error, unpack_error
+from cache.unusable_values import LoadResult, Unusable
 from cache.waits import current_waits
 
-logger = GuardedLogger(__name__)
-
-LEASE_MS: Final = round(LEASE_SECONDS * 1000)
+LEASE_MS: Final = 10_000
+"""Time without a renewal after which a lease expires. A loader that blocks its loop cannot renew."""
+RENEW_SECONDS: Final = 2.0
 WAIT_MIN: Final = 0.005
 """Initial seconds between two polls of a waiter. The interval grows by half each time."""
 WAIT_MAX: Final = 0.2
@@ -43,11 +47,13 @@ STORED, PASSED, FAILED, NOTHING = "S", "P", "E", "N"
 """The outcomes of a load."""
 
 
-class ServerAttempt(Attempt):
-    """An attempt whose lease the server grants.
+class Attempt:
+    """One attempt to get an absent key, inside `share_load`. Use it in a `with` block.
+
+    An attempt that leaves that block either knows that it holds no lease, or releases it.
 
     Args:
-        state: the cache's connections and loads.
+        session: the caller's connections and loads.
         key: the key to load.
         factory: makes the value.
         ttl: seconds to live, unless the factory specifies them. None for no expiry.
@@ -57,7 +63,7 @@ class ServerAttempt(Attempt):
 
     def __init__(
         self,
-        state: LoopState,
+        session: Session,
         *,
         key: Key,
         factory: Factory[Any],  # Any: values of every type
@@ -65,27 +71,48 @@ class ServerAttempt(Attempt):
         tags: tuple[str, ...],
         place: tuple[int, bytes, bytes],
     ) -> None:
-        super().__init__(key, factory, tags=tags, flights=state.flights)
-        self._state = state
+        self._session = session
+        self._key = key
+        self._factory = factory
         self._ttl = ttl
+        self._tags = tags
+        self._limit = limit_of(factory)
+        self._waits = current_waits()
         self._token = secrets.token_hex(TOKEN_BYTES).encode()
         self._bucket, base, data = place
         self._words = (data, base + LEASE + data[len(base) :], base, self._token)
+        self._renewal: Timer | None = None
+        self._is_loading = False
+        self.is_stored = False
+        """Whether the server has stored the loaded value."""
+        self.is_unstored = False
+        """Whether `acquire` returned a value that another caller has loaded with `store=False`."""
 
-    async def _run_script(self, script: Script, *arguments: Word) -> Any:  # Any: as `Reply`
-        command = ("EVALSHA", script.digest, 2, *self._words, *arguments)
-        return await self._state.router.one(self._bucket, command)
+    def __enter__(self) -> Self:
+        return self
 
-    async def _request(self, min_ttl: float) -> bytes | None:
+    def __exit__(self, *_: object) -> None:
+        if self._release in self._session.leases:
+            self._session.release_soon(self._release)
+
+    async def acquire(self, min_ttl: float) -> bytes | None:
+        """Wait for a value with `min_ttl` seconds left and return it, or return None with the lease.
+
+        Raises:
+            RejectedError, IndeterminateError: the server rejected the request, or did not respond.
+            LoaderError: another process's factory failed. Its own exception is raised if that can be rebuilt.
+        """
         least: Word = "" if min_ttl <= 0 else "inf" if min_ttl == math.inf else int(min_ttl * 1000)
         seen, pause, rng = b"", WAIT_MIN, Random(self._token)
         needs_new_load = min_ttl == math.inf
         while True:
-            request = self._run_script(BEGIN_LOAD, LEASE_MS, least, seen, *self._tags)
+            self._session.leases.add(self._release)  # It may be granted without a response.
+            request = self._run(BEGIN_LOAD, LEASE_MS, least, seen, *self._tags)
             reply: tuple[bytes, bytes] = await self._limit(request)
             turn, payload = reply
             if turn == b"Y":
                 return None
+            self._session.leases.discard(self._release)
             if needs_new_load and turn in (b"V", b"O"):
                 seen, needs_new_load = b"", False  # That load may have begun before this call.
                 continue
@@ -94,29 +121,138 @@ class ServerAttempt(Attempt):
             if turn == b"O":  # The outcome of the load with the token `seen`.
                 if payload[:1].decode() == FAILED:
                     raise unpack_error(payload[1:], LoaderError, "the loader in another process")
-                self._is_unstored = True
+                self.is_unstored = True
                 return payload[1:]
             holder, marks = payload[: 2 * TOKEN_BYTES], payload[2 * TOKEN_BYTES :]
-            current_waits().wait_for_lease(self._token, marks)
+            self._waits.wait_for_lease(self._token, marks)
             if holder != seen:
                 seen, pause = holder, WAIT_MIN
-            await asyncio.sleep(pause * rng.uniform(0.8, 1.2))
+            await sleep(pause * rng.uniform(0.8, 1.2))
             pause = min(1.5 * pause, WAIT_MAX)
 
-    async def _renew(self, marks: bytes) -> bool:
-        return bool(await self._run_script(RENEW_LOAD, LEASE_MS, marks))
-
-    async def _send(self, loaded: Loaded[bytes]) -> bool:
-        outcome, ttl = STORED if loaded.store else PASSED, milliseconds(loaded.ttl, self._ttl) or ""
-        tags = msgpack.packb(list(loaded.tags)) if loaded.tags else b""
-        return bool(await self._run_script(END_LOAD, outcome, ttl, tags, loaded.value))
-
-    def _release(self, packed_error: bytes | None) -> None:
-        self._state.release_soon(self._try_release(packed_error))
-
-    async def _try_release(self, packed_error: bytes | None) -> None:
-        outcome = NOTHING if packed_error is None else FAILED
+    async def load(self, values: Values, unusable: Unusable) -> LoadResult:
+        """Run the factory under the lease, and send its value. A failure to send is the result's `fault`."""
+        self._waits.got_lease()
         try:
-            await self._run_script(END_LOAD, outcome, "", "", packed_error or b"")
+            loaded = await self._run_factory()
+        except Exception as error:
+            # The lease ends before the call does, or the caller's next call would get this error, too.
+            with suppress(CacheError):
+                await self._check_lease()
+                if not self._waits.is_abandoned:
+                    await self._limit(self._end(FAILED, payload=pack_error(error)), is_write=True)
+            raise
+        tags, ttl = loaded._tags_with(self._tags), milliseconds(loaded.ttl, self._ttl) or ""
+        result = unusable.loaded(values, loaded.value, tags, key=self._key)
+        result.is_unstored = not loaded.store
+        try:  # A server that fails the check gets no value, because the callers would wait twice.
+            if result.is_unstored or result.raw is None:
+                await self._check_lease()
+            outcome = NOTHING if result.raw is None else STORED if loaded.store else PASSED
+            sending = self._end(outcome, ttl, tags, result.raw or b"")
+            self.is_stored = await self._limit(sending, is_write=True)
         except CacheError as error:
-            logger.debug("adapters.load_not_ended error=%s", error)
+            result.fault = result.fault or error
+            unusable.log_not_stored(error)
+        return result
+
+    async def _run(self, script: Script, *arguments: Word) -> Reply:
+        command = ("EVALSHA", script.digest, 2, *self._words, *arguments)
+        return await self._session.router.one(self._bucket, command)
+
+    async def _check_lease(self) -> None:
+        """Close the load to new callers, and outdate it if the lease is lost; see `share_load`."""
+        flight = self._session.flights.detach_current(self._key)
+        if flight is not None and flight.has_late_caller:
+            flight.is_outdated = not await self._limit(self._run(RENEW_LOAD, LEASE_MS, b""))
+
+    async def _run_factory(self) -> Loaded[Any]:
+        self._is_loading = True
+        try:
+            self._plan_renewal(RENEW_SECONDS)
+            if self._session.loop is None:
+                return run_factory(self._factory)
+            return await load_value(self._factory)
+        finally:
+            self._is_loading = False
+            if self._renewal is not None:
+                self._renewal.cancel()
+
+    def _plan_renewal(self, seconds: float) -> None:
+        is_blocking = self._session.loop is None
+        self._renewal = self._session.tasks.later(seconds, self._renew, is_blocking=is_blocking)
+
+    async def _renew(self) -> None:
+        next_at = time.monotonic() + RENEW_SECONDS
+        with suppress(CacheError):  # The lease may expire before the next renewal, which is safe.
+            if self._is_loading and not await self._run(RENEW_LOAD, LEASE_MS, self._waits.marks()):
+                with self._waits.running():
+                    self._session.flights.outdate_current(self._key)
+                return
+        if self._is_loading:
+            self._plan_renewal(max(0.0, next_at - time.monotonic()))
+
+    async def _end(
+        self, outcome: str, ttl: Word = "", tags: tuple[str, ...] = (), payload: bytes = b""
+    ) -> bool:
+        packed = msgpack.packb(tags) if tags else b""
+        is_stored = bool(await self._run(END_LOAD, outcome, ttl, packed, payload))
+        self._session.leases.discard(self._release)
+        return is_stored
+
+    async def _release(self) -> None:
+        """End the lease, so that a waiter loads. If that fails, the lease expires."""
+        try:
+            with suppress(CacheError):
+                await self._end(NOTHING)
+        finally:
+            self._session.leases.discard(self._release)
+
+
+async def share_load(
+    session: Session,
+    key: Key,
+    load: Callable[[], Coroutine[Any, Any, LoadResult]],
+    *,
+    tags: tuple[str, ...],
+    min_ttl: float,
+) -> LoadResult:
+    """Start or join a session's load of a key, and return a result that satisfies `min_ttl`.
+
+    A call that joins a load late asks the server again afterwards, because of this race:
+
+    1. The load reads the source.
+    2. Another process changes the source, and invalidates the key.
+    3. The call joins the load, which does not know of that invalidation.
+
+    The late calls share that request, which is usually a hit. An error or an unstored value would be loaded
+    twice that way, so the load checks its lease instead. If the server has failed, they take the result.
+    """
+    flights = session.flights
+
+    async def join(*, is_refresh: bool = False) -> LoadResult:
+        if session.loop is not None:
+            return await flights.run(key, load, tags=tags, needs_new_load=is_refresh)
+        return flights.run_blocking(
+            key, lambda: Loaded(drive(load())), tags=tags, needs_new_load=is_refresh
+        ).value
+
+    earlier = None if min_ttl == math.inf else flights.running(key)
+    try:
+        result = await join(is_refresh=min_ttl == math.inf)
+    except Exception:
+        if earlier is None or not earlier.is_outdated or flights.is_closed:
+            raise
+        if not (
+            earlier.done.is_set() if isinstance(earlier, ThreadFlight) else earlier.task.done()
+        ):
+            raise
+        is_doubtful = True
+    else:
+        is_stored = result.fault is None and not result.is_unstored
+        is_doubtful = earlier is not None and (earlier.is_outdated or is_stored)
+    if is_doubtful:
+        result = await join()
+    while result.min_ttl < min_ttl:  # The shared flight accepted a stored value.
+        result = await join()
+    return result

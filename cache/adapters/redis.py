@@ -1,4 +1,4 @@
-"""`RedisCache`: a cache on one Redis or Valkey server or on a cluster, opened by `cache.open("redis://…")`.
+"""`RedisCache`: a cache on Redis or Valkey, opened by `cache.open("redis://…")`.
 
 Plain reads use the server's own commands. Every write is one script, which also revokes a running load of the
 key and updates its tag records. See `scripts.py` for the records, `layout.py` for their names, and `loads.py`
@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar, Unpack, cast, overload
 import msgpack
 
 from cache.adapters.batches import Batch, batches_of
-from cache.adapters.connection import Command, Server, Word
 from cache.adapters.info import ServerInfo, parse_info, total
 from cache.adapters.layout import (
     LEASE,
@@ -27,8 +26,9 @@ from cache.adapters.layout import (
     name_of,
     seconds_left,
 )
-from cache.adapters.loads import ServerAttempt
-from cache.adapters.routing import Call, Router
+from cache.adapters.loads import Attempt, share_load
+from cache.adapters.owners import Table
+from cache.adapters.routing import Call
 from cache.adapters.scripts import (
     DELETE,
     DISCARD_LOADS,
@@ -42,26 +42,25 @@ from cache.adapters.scripts import (
     TOUCH,
     Script,
 )
-from cache.adapters.state import LoopState, Target
+from cache.adapters.server import Command, Word
+from cache.adapters.sessions import Session, Sessions
+from cache.adapters.target import Target
 from cache.cached_factory import is_counted, limit_of
-from cache.cluster.transport.inherited import let_go
 from cache.codec import TAGGED
 from cache.durations import DEFAULT, Default, parse_ttl
-from cache.entries import ABSENT
+from cache.entries import ABSENT, UNKNOWN
 from cache.errors import (
     CacheError,
     ClosedError,
     ConfigError,
+    RejectedError,
     UnavailableError,
-    WrongLoopError,
     WrongTypeError,
 )
 from cache.features.failures import raise_failed
 from cache.flights import Factory, check_factory
-from cache.forks import watch
 from cache.interface import CacheEntry, CacheStats, Conditions, ConnectedCache, key_filter
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, check_tags, has_prefix
-from cache.load_attempts import share_load
 from cache.serializers import Serializer
 from cache.unusable_values import LoadResult, Unusable
 
@@ -77,8 +76,7 @@ TAG_NAMES_MAX: Final = 500
 class RedisCache(ConnectedCache[V]):
     """A cache on Redis (6.2 or later) or Valkey, shared by all processes that use the same prefix.
 
-    It connects on the first awaited call and is bound to that event loop. After the loop ends, or in a forked
-    child, the next call reconnects. Calls from another thread's loop raise `WrongLoopError`.
+    It connects on the first call. Any thread and event loop may use it, and a forked child connects anew.
 
     Guarantees:
         Consistency: the operations on a key run in sequence on its primary, and every process sees all
@@ -90,7 +88,8 @@ class RedisCache(ConnectedCache[V]):
             script reads tagged values and checks that their tag records still list them.
         Clocks: only the server's clock is used.
         Loss is reported by: nothing. Evicted or lost keys are absent.
-        Tested by: tests/contract, tests/integration/servers/test_redis.py.
+        Tested by: tests/contract, tests/integration/servers/test_redis.py,
+            tests/integration/servers/test_redis_failover.py.
 
     Values may be the types in `docs/values.md`, or anything that the serializer accepts. Integers are
     always stored as digits, so that the server can increment them.
@@ -118,145 +117,88 @@ class RedisCache(ConnectedCache[V]):
         self._values = Values(serializer, prefix)
         self._unusable = Unusable(prefix)
         self._ttl = _default_ttl(ttl)
-        self._state: LoopState | None = None
-        self._closed = False
-        # A forked child keeps the inherited state, because asyncio would report its destroyed tasks.
-        self._parents: list[LoopState] = []
-        self._hits = self._misses = self._sets = self._deletes = 0
-        watch(self, RedisCache._in_child)
         self._layout = Layout(prefix, is_spread=target.is_cluster)
+        self._sessions = Sessions(target, self._layout.slots)
+        self._runs_in_any_thread = target.own_trust is None  # Only the async client takes it.
+        self._is_begun = self._closed = False
+        self._hits = self._misses = self._sets = self._deletes = 0
         self._first: ServerInfo | None = None
         self._last = ServerInfo()
         self._entries = 0  # The last result of `size`.
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "not open" if self.loop is None else "open"
+        state = "closed" if self._closed else "open" if self._is_begun else "not open"
         return f"<{type(self).__name__} {self.name!r} at {self.target} {state}>"
 
     # -- opening and closing ---------------------------------------------------------------------
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The cache's event loop, or None while the cache is not open."""
-        return None if self._state is None or self._state.loop.is_closed() else self._state.loop
+        """None, because the cache belongs to no event loop."""
+        return None
 
     async def open(self) -> None:
         """Connect now instead of on the first call.
 
         Raises:
             UnavailableError, ConfigError: the server is unreachable, or rejects the connection.
-            ClosedError, WrongLoopError: the cache is closed, or runs on another loop.
+            ClosedError: the cache is closed.
         """
-        state = self._here()
-        try:
-            await self._begun(state)
-        except (CacheError, asyncio.CancelledError):
-            # Nothing closes the cache after a failed `with`. The next call starts with a new state.
-            if self._state is state and not state.is_begun and not state.waiter_count:
-                self._state = None
-                await state.close()
-            raise
+        if self._first is None:  # Another caller may be about to fail.
+            self._is_begun = False
+        await self._begun()
 
     def _reopen(self) -> None:
-        if self.loop is None:
-            self._closed = False
+        self._closed = False
 
-    async def _begun(self, state: LoopState) -> LoopState:
-        if state.is_begun:
-            return state
-        state.waiter_count += 1
-        try:
-            async with state.beginning:
-                if not state.is_begun:
-                    await self._begin(state)
-                    state.is_begun = True
-        finally:
-            state.waiter_count -= 1
-        return state
-
-    def _here(self) -> LoopState:
-        """Return the cache's state on the running loop, creating it if necessary.
-
-        Raises:
-            ClosedError: the cache was closed.
-            WrongLoopError: the cache runs on another loop.
-        """
-        state = self._state
-        if state is not None and state.loop is asyncio._get_running_loop() and not self._closed:
-            return state
+    def _here(self) -> Session:
         if self._closed:
             raise ClosedError(f"{self!r}: enter it again with `async with`, or open a new cache")
-        if state is not None and not state.loop.is_closed():
-            raise WrongLoopError(
-                f"{self!r} runs on another event loop; use `cache.SyncCache` from threads, or one "
-                "cache for each loop"
-            )
-        state = self._state = LoopState(f"cache.{self.name}", self._router)
-        return state
+        return self._sessions.here()
 
-    def _in_child(self) -> None:
-        if self._state is not None:
-            let_go(self._state.router.sockets())
-            self._parents.append(self._state)
-            self._state = None
+    async def _begun(self) -> Session:
+        """Return the caller's session. The first call learns whether the servers evict."""
+        session = self._here()
+        if not self._is_begun:
+            self._is_begun = True  # Until then, other calls assume that they do.
+            try:
+                await self._refresh_info(session)
+            except BaseException:
+                self._is_begun = False
+                raise
+        return session
 
     async def close(self) -> None:
-        """Cancel loads and close the connections. The data stays on the server. Idempotent.
-
-        Raises:
-            WrongLoopError: the cache runs on another thread's loop.
-        """
-        state = self._state
-        if state is not None and not state.loop.is_closed():
-            if state.loop is not asyncio.get_running_loop():
-                raise WrongLoopError(f"{self!r} runs on another event loop; close it there")
-            self._closed = True
-            await state.close()
-            await asyncio.sleep(0)  # Let the transports close before the loop does.
-        self._closed = True
-        self._state = None
+        """Cancel loads and close the connections. The data stays on the server. Idempotent."""
+        self._closed, self._is_begun = True, False
+        await self._sessions.close()
 
     # -- the server ------------------------------------------------------------------------------
 
-    def _router(self) -> Router:
-        target = self.target
-        return Router(
-            target.places,
-            target.access,
-            slots=self._layout.slots if target.is_cluster else None,
-            timeout=target.operation_timeout,
-        )
-
-    async def _begin(self, state: LoopState) -> None:
-        infos: list[ServerInfo] = []
-        for server in await state.router.reachable():
-            try:
-                infos.append(await self._fetch_info(state, server))
-            except UnavailableError:
-                if not self.target.is_cluster:
-                    raise  # In a cluster, the other servers are enough.
-        self._adopt(infos)
-        self._first = self._first or self._last
-
-    async def _refresh_info(self, state: LoopState) -> None:
-        """Refresh the statistics of all primaries."""
-        self._adopt(
-            [await self._fetch_info(state, each) for each in await state.router.primaries()]
-        )
-
-    async def _fetch_info(self, state: LoopState, server: Server) -> ServerInfo:
-        try:
-            info = await state.router.query(server, (("INFO", "stats"), ("INFO", "memory")))
-        except ConfigError as error:
-            if "NOPERM" not in str(error):
-                raise
-            return ServerInfo()  # The ACL forbids INFO, so assume that the server evicts.
-        return parse_info(b"".join(info).decode())
-
-    def _adopt(self, infos: Sequence[ServerInfo]) -> None:
+    async def _refresh_info(self, session: Session) -> None:
+        """Fetch the statistics of the primaries. In a cluster, one that responds is enough."""
+        buckets = _one_bucket_each(await session.router.fresh_owners())
+        calls: list[Call] = [(each, ("INFO",)) for each in buckets]
+        outcomes = await session.router.outcomes(calls, is_read=True)
+        infos = []
+        for outcome in outcomes:
+            if isinstance(outcome, bytes):
+                infos.append(parse_info(outcome.decode(errors="replace")))
+            elif isinstance(outcome, ConfigError) and "ACL" in str(outcome):
+                infos.append(ServerInfo())  # It assumes that the server evicts.
+            elif isinstance(outcome, CacheError) and not isinstance(outcome, RejectedError):
+                raise outcome
+        if not infos and isinstance(outcomes[0], CacheError):
+            raise outcomes[0]
         # A slot migration may lose records, which has the same effect as eviction.
         info = total(infos)
         self._last = replace(info, may_evict=info.may_evict or self.target.is_cluster)
+        self._first = self._first or self._last
+
+    def _outdate(self, *keys: Key) -> None:
+        for flights in self._sessions.flights():
+            for key in keys:
+                flights.outdate(key)
 
     def _place(self, key: Key) -> tuple[int, bytes, bytes]:
         """Return the bucket of a key, the bucket's prefix, and the key's full name on the server."""
@@ -266,13 +208,11 @@ class RedisCache(ConnectedCache[V]):
 
     async def _run(self, key: Key, script: Script, *arguments: Word) -> Any:  # Any: as `Reply`
         """Run a script on a key and its lease."""
-        state = self._here()
-        if not state.is_begun:
-            await self._begun(state)
+        session = await self._begun()
         bucket, base, data = self._place(key)
         lease = base + LEASE + data[len(base) :]
         command = ("EVALSHA", script.digest, 2, data, lease, base, *arguments)
-        return await state.router.one(bucket, command)
+        return await session.router.one(bucket, command)
 
     def _ttl_word(self, ttl: Ttl) -> Word:
         left = milliseconds(ttl, self._ttl)
@@ -281,14 +221,12 @@ class RedisCache(ConnectedCache[V]):
     # -- one key, read ---------------------------------------------------------------------------
 
     async def _get(self, key: Key) -> bytes | None:
-        state = self._here()
-        if not state.is_begun:
-            await self._begun(state)
+        session = await self._begun()
         bucket, base, data = self._place(key)
-        raw: bytes | None = await state.router.one(bucket, ("GET", data), is_read=True)
+        raw: bytes | None = await session.router.one(bucket, ("GET", data), is_read=True)
         if raw is not None and raw[:1] == TAGGED and self._last.may_evict:
             command = ("EVALSHA", READ.digest, 1, data, base)
-            raw = (await state.router.one(bucket, command, is_read=True))[0]
+            raw = (await session.router.one(bucket, command, is_read=True))[0]
         return raw
 
     @overload
@@ -304,14 +242,20 @@ class RedisCache(ConnectedCache[V]):
         self._hits += 1
         return value
 
+    _get_elsewhere = get
+
+    def read_here(self, key: Key, missing: object) -> object:
+        """Return `UNKNOWN`, because every read needs the server."""
+        return UNKNOWN
+
     async def _peek_again(self, key: Key, default: object) -> object:
         return self._unusable.read(self._values.decode, await self._get(key), default)
 
     async def _entry(self, key: Key, *, with_value: bool) -> tuple[bytes, float] | None:
-        state = await self._begun(self._here())
+        session = await self._begun()
         bucket, base, data = self._place(key)
         command = ("EVALSHA", ENTRY.digest, 1, data, base, int(with_value))
-        found = await state.router.one(bucket, command, is_read=True)
+        found = await session.router.one(bucket, command, is_read=True)
         return None if found is None else (found[0], seconds_left(found[1]))
 
     async def get_entry(self, key: Key) -> CacheEntry[V] | None:
@@ -340,13 +284,12 @@ class RedisCache(ConnectedCache[V]):
         checked_tags = check_tags(tags) if tags else ()
         encoded = self._values.encode(value, checked_tags, key=key)
         left = self._ttl_word(ttl)
-        state = self._here()
         if not condition:
-            state.flights.outdate(key)
+            self._outdate(key)
         packed = msgpack.packb(checked_tags) if checked_tags else b""
         stored = await self._run(key, STORE, condition, left, packed, encoded)
         if stored and condition:
-            state.flights.outdate(key)
+            self._outdate(key)
         self._sets += stored
         return bool(stored)
 
@@ -379,7 +322,7 @@ class RedisCache(ConnectedCache[V]):
 
     async def delete(self, key: Key) -> bool:
         """Remove `key`; return whether it was present."""
-        self._here().flights.outdate(key)
+        self._outdate(key)
         removed: int = await self._run(key, DELETE)
         self._deletes += removed
         return bool(removed)
@@ -395,7 +338,7 @@ class RedisCache(ConnectedCache[V]):
     async def pop(self, key: Key, default: D) -> V | D: ...
     async def pop(self, key: Key, default: object = None) -> object:
         """Remove `key` and return its value, or `default`."""
-        self._here().flights.outdate(key)
+        self._outdate(key)
         raw = await self._run(key, POP)
         if raw is None:
             return default
@@ -430,7 +373,7 @@ class RedisCache(ConnectedCache[V]):
         total = await self._run(key, INCREMENT, delta, "" if initial is None else initial, left)
         if total is None:
             raise KeyError(key)
-        self._here().flights.outdate(key)
+        self._outdate(key)
         self._sets += 1
         return int(total)
 
@@ -459,31 +402,46 @@ class RedisCache(ConnectedCache[V]):
         """
         check_factory(factory)
         # `cached` has just read the key.
-        raw = await self._get(key) if min_ttl <= 0 and is_counted(factory) else None
+        raw = await self._get_together(key) if min_ttl <= 0 and is_counted(factory) else None
         if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
             self._hits += 1
             return cast(V, value)
-        checked_tags, state = check_tags(tags), self._here()
+        checked_tags, session = check_tags(tags), self._here()
         seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
 
         async def load() -> LoadResult:
-            await limit_of(factory)(self._begun(state))
+            await limit_of(factory)(self._begun())
             place, needed_ttl = self._place(key), min_ttl
-            with ServerAttempt(
-                state, key=key, factory=factory, ttl=seconds, tags=checked_tags, place=place
+            with Attempt(
+                session, key=key, factory=factory, ttl=seconds, tags=checked_tags, place=place
             ) as attempt:
                 while (raw := await attempt.acquire(needed_ttl)) is not None:
                     if (value := self._unusable.read(self._values.decode, raw)) is not ABSENT:
                         self._hits += is_counted(factory)
-                        return attempt.found(value, raw, min_ttl)
+                        return LoadResult(
+                            value, raw, min_ttl=min_ttl, is_unstored=attempt.is_unstored
+                        )
                     needed_ttl = math.inf
                 self._misses += is_counted(factory)
                 result = await attempt.load(self._values, self._unusable)
                 self._sets += attempt.is_stored
                 return result
 
-        result = await share_load(state.flights, key, load, tags=checked_tags, min_ttl=min_ttl)
+        result = await share_load(session, key, load, tags=checked_tags, min_ttl=min_ttl)
         return cast(V, result.take(self._values.decode, min_ttl))
+
+    async def _get_together(self, key: Key) -> bytes | None:
+        """Read once for the tasks that call at the same time, so that they go on to join one load."""
+        session = self._here()
+        if session.loop is None:
+            return await self._get(key)
+        self._place(key)  # It raises for a key that cannot be hashed or stored.
+
+        async def read() -> bytes | None:
+            session.reads.detach_current(key)  # A later caller needs a later read.
+            return await self._get(key)
+
+        return await session.reads.run(key, read)
 
     def _as_read(self, value: object) -> object:
         return self._values.decode(self._values.encode(value))
@@ -493,24 +451,24 @@ class RedisCache(ConnectedCache[V]):
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return the values of those `keys` that are present. Sends one command per bucket and 256 keys."""
         distinct = list(dict.fromkeys(check_keys(keys)))
-        state = await self._begun(self._here())
+        session = await self._begun()
         raws: list[bytes | None] = [None] * len(distinct)
         for batches in batches_of(self._layout, distinct):
             calls: list[Call] = [(batch.bucket, ("MGET", *batch.names)) for batch in batches]
             for batch, reply in zip(
-                batches, await state.router.many(calls, is_read=True), strict=True
+                batches, await session.router.many(calls, is_read=True), strict=True
             ):
                 for index, raw in zip(batch.indexes, reply, strict=True):
                     raws[index] = raw
         if self._last.may_evict:
-            await self._verify(state, distinct, raws)
+            await self._verify(session, distinct, raws)
         found = self._unusable.read_items(self._values.decode, zip(distinct, raws, strict=True))
         self._hits += len(found)
         self._misses += len(distinct) - len(found)
         return found
 
     async def _verify(
-        self, state: LoopState, keys: Sequence[Key], raws: list[bytes | None]
+        self, session: Session, keys: Sequence[Key], raws: list[bytes | None]
     ) -> None:
         """Reread the tagged values with a script, because the server may have evicted their tag records."""
         tagged = [index for index, raw in enumerate(raws) if raw and raw[:1] == TAGGED]
@@ -520,7 +478,7 @@ class RedisCache(ConnectedCache[V]):
                 for each in batches
             ]
             for batch, reply in zip(
-                batches, await state.router.many(calls, is_read=True), strict=True
+                batches, await session.router.many(calls, is_read=True), strict=True
             ):
                 for index, raw in zip(batch.indexes, reply, strict=True):
                     raws[tagged[index]] = raw
@@ -539,12 +497,11 @@ class RedisCache(ConnectedCache[V]):
         encoded = [
             self._values.encode(value, checked_tags, key=key) for key, value in items.items()
         ]
-        state = await self._begun(self._here())
+        session = await self._begun()
         parts = batches_of(self._layout, keys, [len(each) for each in encoded])
-        for key in keys:
-            state.flights.outdate(key)
+        self._outdate(*keys)
         self._sets += await self._write(
-            state,
+            session,
             keys,
             parts,
             lambda each: each.run(STORE, "", left, packed, *[encoded[i] for i in each.indexes]),
@@ -557,17 +514,16 @@ class RedisCache(ConnectedCache[V]):
             BatchError: some keys failed; the error lists them.
         """
         distinct = list(dict.fromkeys(check_keys(keys)))
-        state = await self._begun(self._here())
+        session = await self._begun()
         parts = batches_of(self._layout, distinct)
-        for key in distinct:
-            state.flights.outdate(key)
-        removed = await self._write(state, distinct, parts, lambda each: each.run(DELETE))
+        self._outdate(*distinct)
+        removed = await self._write(session, distinct, parts, lambda each: each.run(DELETE))
         self._deletes += removed
         return removed
 
     async def _write(
         self,
-        state: LoopState,
+        session: Session,
         keys: Sequence[Key],
         parts: Sequence[Sequence[Batch]],
         command_of: Callable[[Batch], Command],
@@ -577,7 +533,7 @@ class RedisCache(ConnectedCache[V]):
         failed: dict[Key, Exception] = {}
         for number, batches in enumerate(parts):
             calls = [(batch.bucket, command_of(batch)) for batch in batches]
-            outcomes = await state.router.outcomes(calls)
+            outcomes = await session.router.outcomes(calls)
             errors = [outcome for outcome in outcomes if isinstance(outcome, CacheError)]
             for batch, outcome in zip(batches, outcomes, strict=True):
                 if isinstance(outcome, CacheError):
@@ -597,22 +553,23 @@ class RedisCache(ConnectedCache[V]):
 
     async def _pages(self, prefix: str) -> AsyncIterator[list[Key]]:
         """Yield the keys that begin with `prefix`, each once, a page at a time."""
-        state = await self._begun(self._here())
+        session = await self._begun()
         pattern = self._layout.pattern(prefix)
         seen: set[Key] = set()  # SCAN may return a key twice.
-        for server in await state.router.primaries():
-            cursor = b"0"
-            while True:
-                command = ("SCAN", cursor, "MATCH", pattern, "COUNT", SCAN_COUNT)
-                cursor, names = (await state.router.query(server, (command,)))[0]
-                found = (self._layout.key_of(name) for name in names)
-                page = [key for key in found if key is not None and has_prefix(key, prefix)]
-                fresh = [key for key in dict.fromkeys(page) if key not in seen]
-                seen.update(fresh)
-                if fresh:
-                    yield fresh
-                if cursor == b"0":
-                    break
+        owners, scanned = await session.router.fresh_owners(), None
+        while owners != scanned:  # A cursor means nothing to a server that has taken over.
+            for bucket in _one_bucket_each(owners):
+                cursor = None
+                while cursor != b"0":
+                    command = ("SCAN", cursor or 0, "MATCH", pattern, "COUNT", SCAN_COUNT)
+                    cursor, names = await session.router.one(bucket, command, is_read=True)
+                    found = (self._layout.key_of(name) for name in names)
+                    page = [key for key in found if key is not None and has_prefix(key, prefix)]
+                    fresh = [key for key in dict.fromkeys(page) if key not in seen]
+                    seen.update(fresh)
+                    if fresh:
+                        yield fresh
+            owners, scanned = session.router.owners.table or owners, owners
 
     async def scan(self, prefix: str = "", *, match: str | None = None) -> AsyncIterator[Key]:
         """Yield each key that begins with `prefix` once, in no particular order.
@@ -636,14 +593,15 @@ class RedisCache(ConnectedCache[V]):
         return await self._clear_prefix("")
 
     async def _clear_prefix(self, prefix: str) -> int:
-        state = await self._begun(self._here())
-        state.flights.outdate_all(prefix)
+        session = await self._begun()
+        for flights in self._sessions.flights():
+            flights.outdate_all(prefix)
         starts = (name_of(prefix), name_of(prefix.encode()))
         calls: list[Call] = [
             (bucket, ("EVALSHA", DISCARD_LOADS.digest, 1, base + REGISTER, base, *starts))
             for bucket, base in enumerate(self._layout.bases)
         ]
-        await state.router.many(calls)
+        await session.router.many(calls)
         return sum([await self.delete_many(page) async for page in self._pages(prefix)])
 
     async def invalidate_tags(self, *tags: str) -> int:
@@ -652,8 +610,9 @@ class RedisCache(ConnectedCache[V]):
         The script is atomic in each bucket, so a concurrent load is either removed or not stored.
         """
         gone = check_tags(tags)
-        state = await self._begun(self._here())
-        state.flights.invalidate(gone)
+        session = await self._begun()
+        for flights in self._sessions.flights():
+            flights.invalidate(gone)
         removed, buckets = 0, list(range(len(self._layout.bases)))
         while buckets and gone:
             bases = [self._layout.bases[bucket] for bucket in buckets]
@@ -664,7 +623,7 @@ class RedisCache(ConnectedCache[V]):
                 )
                 for bucket, base in zip(buckets, bases, strict=True)
             ]
-            replies = await state.router.many(calls)
+            replies = await session.router.many(calls)
             removed += sum(count for count, _ in replies)
             buckets = [each for each, (_, more) in zip(buckets, replies, strict=True) if more]
         self._deletes += removed
@@ -692,6 +651,11 @@ class RedisCache(ConnectedCache[V]):
             entries=self._entries,
             bytes=self._last.data_bytes,
         )
+
+
+def _one_bucket_each(owners: Table) -> list[int]:
+    """Return a bucket of each primary, as the address of a command without a key."""
+    return list({owner: bucket for bucket, owner in enumerate(owners)}.values())
 
 
 def _default_ttl(ttl: Ttl) -> float | None:

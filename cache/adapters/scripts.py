@@ -12,6 +12,9 @@ A script stays within one hash slot, because it builds record names from the buc
 A value begins with its tags (`cache.codec`). If a tag's record does not list the value, it counts as absent,
 because the server evicted the record and an invalidation would miss the value. For the same reason, a load
 that is missing from `\0r` is not stored.
+
+A server refuses a script only at its first write. So each script that frees memory begins with a removal,
+which a full server allows, and which a replica refuses even if there is nothing to remove.
 """
 
 from __future__ import annotations
@@ -163,12 +166,17 @@ INCREMENT: Final = _script(
 -- KEYS: data, lease  ARGV: base, delta, initial ('' none), ttl
 local data = KEYS[1]
 local wrong = redis.error_reply('NOT_A_NUMBER no whole number, or beyond 64 bits')
+-- Any other error is the server's refusal of a write, as when it is full or a replica.
+local function failure(done)
+  local is_wrong = done.err:find('overflow') or done.err:find('not an integer')
+  return is_wrong and wrong or done
+end
 local value = is_present(data) and redis.call('GET', data)
 if not value then
   if ARGV[3] == '' then return nil end
   put(data, ARGV[3], ARGV[4], '')
   local done = redis.pcall('INCRBY', data, ARGV[2])
-  if type(done) == 'table' then redis.call('DEL', data) return wrong end
+  if type(done) == 'table' then redis.call('DEL', data) return failure(done) end
   redis.call('DEL', KEYS[2])
   return redis.call('GET', data)
 end
@@ -180,7 +188,7 @@ if tags then redis.call('SET', data, digits, 'KEEPTTL') end
 local done = redis.pcall('INCRBY', data, ARGV[2])
 local sum = redis.call('GET', data)
 if tags then redis.call('SET', data, string.sub(value, 1, start) .. sum, 'KEEPTTL') end
-if type(done) == 'table' then return wrong end
+if type(done) == 'table' then return failure(done) end
 redis.call('DEL', KEYS[2])
 return sum
 """.replace("NOT_A_NUMBER", NOT_A_NUMBER)
@@ -257,6 +265,7 @@ return is_kept and 1 or 0
 
 INVALIDATE: Final = _script(r"""
 -- KEYS: register  ARGV: base, names at a time, tag, …
+redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', now - 1000)
 local limit = tonumber(ARGV[2])
 local gone = {}
 for place = 3, #ARGV do gone[ARGV[place]] = true end

@@ -19,7 +19,7 @@ import uvloop
 
 import cache as library
 from cache.adapters.layout import BUCKETS
-from cache.adapters.loads import ServerAttempt
+from cache.adapters.loads import Attempt
 from cache.adapters.redis import RedisCache
 from cache.errors import (
     BatchError,
@@ -33,7 +33,6 @@ from cache.errors import (
     RejectedError,
     RemoteProtocolError,
     UnavailableError,
-    WrongLoopError,
     WrongTypeError,
 )
 from cache.flights import Loaded
@@ -190,12 +189,9 @@ async def test_a_write_whose_server_is_killed_may_have_been_carried_out(
     """The connection breaks while it is under way; reads are not uncertain."""
     async with lazily(opened(own_server.url)) as cache:
         await cache.open()
-        own_server.signal(signal.SIGSTOP)  # So that it is under way for sure.
+        own_server.execute("CLIENT", "PAUSE", 60_000, "WRITE")
         writing = asyncio.ensure_future(calls_on(cache)[write]())
-        reading = asyncio.ensure_future(cache.get("k"))
-        assert cache._state is not None
-        router = cache._state.router
-        await eventually(lambda: under_way(router) >= 2)
+        await eventually(lambda: b"blocked_clients:1" in own_server.execute("INFO", "clients"))
 
         own_server.kill()
 
@@ -203,7 +199,7 @@ async def test_a_write_whose_server_is_killed_may_have_been_carried_out(
             await writing
         assert {ConnectionLostError} == {type(error) for error in errors_of(caught.value)}
         with pytest.raises(UnavailableError):
-            await reading
+            await cache.get("k")
 
 
 @pytest.mark.parametrize("request_name", ["connect", "read", "lease", "store"])
@@ -237,10 +233,6 @@ def errors_of(error: BaseException) -> list[BaseException]:
     return list(error.failed.values()) if isinstance(error, BatchError) else [error]
 
 
-def under_way(router: Any) -> int:  # Any: a look inside
-    return sum(each.load for server in router._servers.values() for each in server._open)
-
-
 async def test_a_restarted_server_is_found_again(own_server: RedisServer) -> None:
     """Also its scripts, which it has forgotten; before the restart errors come at once."""
     async with lazily(opened(own_server.url)) as cache:
@@ -259,22 +251,20 @@ async def test_a_restarted_server_is_found_again(own_server: RedisServer) -> Non
 
 
 async def test_a_cancelled_caller_gets_nobody_elses_answer(own_server: RedisServer) -> None:
-    """Answers come in order; that of a caller who left is dropped."""
-    async with opened(own_server.url) as cache:
+    """The one connection does not pass from a caller who left to the next with a response on its way."""
+    async with opened(own_server.url, connections_max=1) as cache:
         await cache.set_many({"a": "a", "b": "b"})
-        own_server.signal(signal.SIGSTOP)
-        first, second = (asyncio.ensure_future(cache.get(key)) for key in ("a", "b"))
-        assert cache._state is not None
-        router = cache._state.router
-        await eventually(lambda: under_way(router) == 2)
+        own_server.execute("CLIENT", "PAUSE", 60_000, "WRITE")
+        first = asyncio.ensure_future(cache.pop("a"))
+        await eventually(lambda: b"blocked_clients:1" in own_server.execute("INFO", "clients"))
+        second = asyncio.ensure_future(cache.pop("b"))
 
         first.cancel()
-        own_server.signal(signal.SIGCONT)
+        await asyncio.wait([first])
+        own_server.execute("CLIENT", "UNPAUSE")
 
         assert await second == "b"
-        with pytest.raises(asyncio.CancelledError):
-            await first
-        assert await cache.get("a") == "a"
+        assert first.cancelled()
 
 
 async def test_calls_wait_for_room_and_are_refused_when_none_comes(own_server: RedisServer) -> None:
@@ -615,12 +605,11 @@ async def test_a_refresh_does_not_take_an_earlier_load_of_another_process(
 
 async def has_waiter(cache: RedisCache[Any], key: str) -> None:
     """Wait until somebody waits for the load of a key."""
-    assert cache._state is not None
     bucket, base, data = cache._place(key)
     lease = base + b"\x00l" + data[len(base) :]
     command = ("HEXISTS", lease, "w")
     async with asyncio.timeout(10):
-        while not await cache._state.router.one(bucket, command):
+        while not await cache._here().router.one(bucket, command):
             pass
 
 
@@ -674,9 +663,8 @@ async def test_a_cache_that_closes_during_a_load_releases_the_lease(
     (one, other), slow = two, Slow("never")
     first = asyncio.ensure_future(one.get_or_set("k", slow))
     await slow.started.wait()
-    assert one._state is not None
-    for server in await one._state.router.primaries():  # The release now needs two round trips.
-        await one._state.router.query(server, [("SCRIPT", "FLUSH")])
+    # The release now needs two round trips.
+    await one._here().router.one(one._place("k")[0], ("SCRIPT", "FLUSH"))
 
     await one.close()
 
@@ -686,13 +674,13 @@ async def test_a_cache_that_closes_during_a_load_releases_the_lease(
         assert await other.get_or_set("k", lambda: "taken over") == "taken over"
 
 
-@pytest.mark.parametrize("step", ["_request", "_keep_renewing"])
+@pytest.mark.parametrize("step", ["acquire", "_run_factory"])
 async def test_a_load_that_is_cancelled_around_its_factory_releases_the_lease(
     shared: tuple[RedisCache[Any], RedisServer], monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """The caller leaves while the lease is on its way, or while the renewals stop."""
+    """The caller leaves while the lease is on its way, or when the factory has returned."""
     cache, _ = shared
-    real = getattr(ServerAttempt, step)
+    real = getattr(Attempt, step)
 
     async def leave_after_step(*arguments: object) -> None:
         try:
@@ -702,7 +690,7 @@ async def test_a_load_that_is_cancelled_around_its_factory_releases_the_lease(
             first.cancel()
             await asyncio.Event().wait()
 
-    monkeypatch.setattr(ServerAttempt, step, leave_after_step)
+    monkeypatch.setattr(Attempt, step, leave_after_step)
     monkeypatch.setattr("cache.adapters.loads.LEASE_MS", 600_000)
     first = asyncio.ensure_future(cache.get_or_set(step, turns))
     await asyncio.wait([first])
@@ -884,7 +872,9 @@ def test_it_runs_on_uvloop(redis_servers: RedisServers) -> None:
         assert runner.run(use(f"redis+unix://{server.socket_path}")) == "v" * 1000
 
 
-async def test_tls_is_spoken_and_certificates_are_checked(tmp_path: Path) -> None:
+async def test_tls_is_spoken_and_certificates_are_checked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """By the authority that is named; without it there is no connection."""
     authority = trustme.CA()
     own = authority.issue_cert("localhost")
@@ -903,30 +893,38 @@ async def test_tls_is_spoken_and_certificates_are_checked(tmp_path: Path) -> Non
         async with lazily(opened(url)) as cache:
             with pytest.raises(UnavailableError, match="certificate"):
                 await cache.get("k")
+
+        def read(**options: Any) -> object:
+            with library.SyncCache.open(url, **options) as blocking:
+                return blocking.get("k")
+
+        assert 1 == await asyncio.to_thread(read, **{"tls.ca": ca})
+        monkeypatch.setenv(
+            "SSL_CERT_FILE", ca
+        )  # Now the system trusts it, unless `tls.ca` is given.
+        trustme.CA().cert_pem.write_to_path(other := str(tmp_path / "other.pem"))
+        with pytest.raises(UnavailableError, match="certificate"):
+            await asyncio.to_thread(read, **{"tls.ca": other})
+        assert 1 == await asyncio.to_thread(
+            read, **{"tls.certificate": certificate, "tls.key": key}
+        )
     finally:
         server.close()
 
 
-async def test_another_threads_loop_is_refused(
-    shared: tuple[RedisCache[Any], RedisServer],
-) -> None:
-    """Connections belong to one loop."""
+async def test_any_thread_and_loop_may_use_it(shared: tuple[RedisCache[Any], RedisServer]) -> None:
     cache, _ = shared
 
-    def elsewhere() -> None:
-        asyncio.run(cache.close())
-
-    with pytest.raises(WrongLoopError):
-        await asyncio.to_thread(elsewhere)
-    with pytest.raises(WrongLoopError):
-        await asyncio.to_thread(asyncio.run, cache.get("k"))
+    assert 1 == await cache.incr("n")
+    assert 2 == await asyncio.to_thread(asyncio.run, cache.incr("n"))
+    assert 3 == await asyncio.to_thread(library.SyncCache(cache).incr, "n")
+    assert 4 == library.SyncCache(cache).incr("n")
 
 
 FORKING = """
-import os, sys, warnings
+import os, sys, threading
 import cache
 
-warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 shared = cache.SyncCache.open(sys.argv[1])
 shared.set("who", "parent")
 child = os.fork()
@@ -937,6 +935,7 @@ if child == 0:
 _, status = os.waitpid(child, 0)
 assert status == 0, status
 assert shared.incr("n") == 2
+assert threading.active_count() == 1, "a blocking caller needs no background loop"
 shared.close()
 print("done")
 """
@@ -983,7 +982,7 @@ def test_the_buckets_lie_evenly() -> None:
 async def test_a_cycle_of_loads_between_two_users_of_redis_raises(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cache.load_attempts.RENEW_SECONDS", 0.01)
+    monkeypatch.setattr("cache.adapters.loads.RENEW_SECONDS", 0.01)
     url, both = request.getfixturevalue("redis_servers").single().url, asyncio.Barrier(2)
 
     async def call(own: str, other: str) -> object:
