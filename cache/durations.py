@@ -1,26 +1,37 @@
-"""Parses times to live, waits and leases, such as 90 or "1h30m"."""
+"""Parses times to live, waits, leases and rates, such as 90, "1h30m" or "100 per hour"."""
 
 from __future__ import annotations
 
 import enum
 import math
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
+from functools import lru_cache
 from typing import Final
 
 from cache.errors import ConfigError
 
-UNITS: Final = (
-    ("ms", 0.001),
-    ("s", 1.0),
-    ("m", 60.0),
-    ("h", 3600.0),
-    ("d", 86_400.0),
-    ("w", 604_800.0),
-)
-TEXT: Final = re.compile(r"(?:\d+(?:\.\d+)?(?:ms|[smhdw]))+", re.ASCII)
-PART: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|[smhdw])", re.ASCII)
+UNITS: Final[Mapping[str, float]] = {
+    name: seconds
+    for names, seconds in (
+        ("ms msec msecs millisecond milliseconds", 0.001),
+        ("s sec secs second seconds", 1.0),
+        ("m min mins minute minutes", 60.0),
+        ("h hr hrs hour hours", 3600.0),
+        ("d day days", 86_400.0),
+        ("w week weeks", 604_800.0),
+    )
+    for name in names.split()
+}
+NUMBER: Final = r"(?:[0-9]+(?:_[0-9]{3})*(?:\.[0-9]+)?|\.[0-9]+)"
+PART: Final = re.compile(rf"({NUMBER})\s*([A-Za-z]+)\s*")
+TEXT: Final = re.compile(rf"(?:{PART.pattern})+")
+RATE: Final = re.compile(r"([0-9][0-9_]*)\s*(?:/|per\s)\s*(.*[a-z])", re.IGNORECASE)
+
+BLANKS: Final = " \t\r\n\v\f\N{NO-BREAK SPACE}\N{ZERO WIDTH SPACE}\N{BYTE ORDER MARK}"
+"""Characters that editors, shells and mounted files put around a setting. They mean nothing there."""
 
 Wait = float | timedelta | str
 """Seconds, a `timedelta` or text such as "30s"; 0: do not wait."""
@@ -54,7 +65,10 @@ def parse_ttl(ttl: float | timedelta | str | None) -> float | None:
     if isinstance(ttl, timedelta):
         seconds = ttl.total_seconds()
     elif isinstance(ttl, str):
-        seconds = _parse_text(ttl)
+        try:
+            seconds = parse_duration(ttl)
+        except ConfigError as error:
+            raise ValueError(f"ttl={ttl!r}: {error}") from None
     elif isinstance(ttl, (int, float)) and not isinstance(ttl, bool):
         seconds = _to_float(ttl)
     else:
@@ -72,12 +86,10 @@ def seconds_of(wait: Wait, name: str = "wait", *, longest: float = WAIT_MAX) -> 
     Raises:
         ConfigError: the duration is negative, malformed, infinite or above `longest`.
     """
-    if wait in (0, timedelta(0)):
-        return 0.0
-    try:
-        seconds = parse_ttl(wait)
-    except ValueError:
-        seconds = None
+    seconds = None
+    with suppress(ValueError):
+        given = parse_duration(wait) if isinstance(wait, str) else wait
+        seconds = 0.0 if given in (0, timedelta(0)) else parse_ttl(given)
     if seconds is None:
         raise ConfigError(
             f"{name}={wait!r}: must be finite and not negative; write seconds, a timedelta or text such as"
@@ -101,15 +113,33 @@ def lease_of(lease: Wait) -> float:
 
 
 def parse_rate(rate: str) -> tuple[int, float]:
-    """Return the number and the seconds of a rate such as "5/10s" or "100/hour", or raise `ConfigError`."""
-    text = str(rate).strip().replace(" per ", "/")
-    text = re.sub(r" ?(second|sec|minute|min|hour|day|week)s?$", lambda word: word[1][0], text)
-    count, _, period = text.partition("/")
-    with suppress(ValueError):
-        period = period.strip()
-        if int(count) > 0 and (window := parse_ttl(f"1{period}" if period.isalpha() else period)):
-            return int(count), window
-    raise ConfigError(f"rate={rate!r}: write a positive number and a period, such as '5/10s'")
+    """Return the count and the seconds of "5/10s" or "100 per hour", or raise `ConfigError`."""
+    cause = ""
+    if found := RATE.fullmatch(str(rate).strip(BLANKS)):
+        count, period = found.groups()
+        try:
+            window = parse_duration(f"1{period}" if period.isalpha() else period)
+            if int(count) > 0 and 0 < window < math.inf:
+                return int(count), window
+        except ValueError as error:
+            cause = f"; {error}"
+    raise ConfigError(
+        f"rate={rate!r}: write a positive number and a period, such as '5/10s'{cause}"
+    )
+
+
+@lru_cache(maxsize=256)  # Writes repeat the same few.
+def parse_duration(text: str) -> float:
+    """Return the seconds of "90", "1h30m" or "2 days", or raise a `ConfigError` without the text."""
+    text = text.strip(BLANKS)
+    if re.fullmatch(NUMBER, text):
+        return float(text)
+    parts = PART.findall(text) if TEXT.fullmatch(text) else []
+    if any(re.fullmatch(r"M|(?i:mo|months?|y|years?)", unit) for _, unit in parts):
+        raise ConfigError("M, months and years are ambiguous; write minutes as 5m, or days as 30d")
+    if not parts or any(unit.lower() not in UNITS for _, unit in parts):
+        raise ConfigError("write numbers with units (ms, s, m, h, d, w), such as '1h30m'")
+    return sum(float(number) * UNITS[unit.lower()] for number, unit in parts)
 
 
 def _to_float(number: float) -> float:
@@ -117,11 +147,3 @@ def _to_float(number: float) -> float:
         return float(number)
     except OverflowError:
         return math.inf  # `parse_ttl` rejects it.
-
-
-def _parse_text(text: str) -> float:
-    if TEXT.fullmatch(text) is None:
-        names = ", ".join(name for name, _ in UNITS)
-        raise ValueError(f"ttl={text!r}: write numbers with units ({names}), such as '1h30m'")
-    sizes = dict(UNITS)
-    return sum(float(number) * sizes[unit] for number, unit in PART.findall(text))

@@ -19,11 +19,11 @@ from cache.errors import ConfigError
 from cache.forks import delay_forks_during_imports
 from cache.interface import Cache
 from cache.options import (
+    CAPACITY,
     FLAG,
     OBJECT,
     SECONDS,
     SHARE,
-    SIZE_IN_BYTES,
     WHOLE,
     Option,
     choice,
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 LOCAL_OPTIONS: Final[Mapping[str, Option]] = {
     "max_entries": or_none(WHOLE),
-    "max_bytes": or_none(SIZE_IN_BYTES),
+    "max_bytes": or_none(CAPACITY),
     "ttl": or_none(SECONDS),
     "max_idle": or_none(SECONDS),
     "policy": choice("s3fifo", "lru", "wtinylfu"),
@@ -137,7 +137,7 @@ def _open_client(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
 
 
 def _require_no_place(parts: SplitResult) -> None:
-    if parts.netloc or parts.path.strip("/"):
+    if parts.netloc or parts.path:
         place = parts.netloc + parts.path
         raise ConfigError(
             f"{parts.scheme}://{place}: this scheme takes no host or path; options follow a question mark, "

@@ -6,9 +6,10 @@ import secrets
 
 import click
 
-from cache.cli.options import Target, target_options
+from cache.cli.options import Target, target_options, typed
 from cache.cli.outcome import run, say
 from cache.cli.runs import load_app
+from cache.options import ADDRESS, SECRET
 
 
 @click.command()
@@ -20,6 +21,7 @@ from cache.cli.runs import load_app
 @click.option(
     "--http",
     "bind",
+    type=typed(ADDRESS),
     default="127.0.0.1:7480",
     show_default=True,
     metavar="HOST:PORT",
@@ -28,6 +30,7 @@ from cache.cli.runs import load_app
 @click.option(
     "--http-token",
     "token",
+    type=typed(SECRET),
     envvar="CACHE_HTTP_TOKEN",
     help="Token for the pages.  [env: CACHE_HTTP_TOKEN; default: random]",
 )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from cache.cli.options import Target, json_option, target_options
+from cache.cli.options import WAIT, Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, say, say_json
 from cache.cli.requests import call_member, observe
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
@@ -52,7 +52,11 @@ def _number(value: object) -> str:
 
 @click.command()
 @click.option(
-    "--wait", default=0.0, metavar="SECONDS", help="How long to keep checking.  [default: once]"
+    "--wait",
+    default="0",
+    type=WAIT,
+    metavar="DURATION",
+    help="How long to keep checking.  [default: once]",
 )
 @click.option(
     "--for-restart", is_flag=True, help="Also require that the cluster can spare a member."
@@ -98,7 +102,12 @@ async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: b
 
 @click.command()
 @click.option(
-    "--wait", default=60.0, show_default=True, metavar="SECONDS", help="Limit for the drain."
+    "--wait",
+    default="60s",
+    type=WAIT,
+    show_default=True,
+    metavar="DURATION",
+    help="Limit for the drain.",
 )
 @json_option
 @target_options

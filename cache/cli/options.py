@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import wraps
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import click
 
-from cache.options import unbracket_ipv4
+from cache.durations import parse_duration
+from cache.errors import ConfigError
+from cache.options import ADDRESS, PATH, SECONDS, SECRET, TEXT, Option, or_none
 
 if TYPE_CHECKING:
     from cache.store.folder import Place
@@ -18,6 +21,21 @@ if TYPE_CHECKING:
 DEFAULT_AT: Final = "127.0.0.1:7400"
 
 F = TypeVar("F", bound=Callable[..., Any])  # Any: click passes options as keyword arguments
+
+
+def typed(option: Option) -> Callable[[str], Any]:  # Any: what the option yields
+    """Return a `type` for click that reads a flag or its variable like an option of a URL."""
+
+    def text(value: str) -> Any:
+        try:
+            return option.read("value", value)
+        except ConfigError as error:
+            raise click.BadParameter(str(error).removeprefix("value=")) from None
+
+    return text
+
+
+WAIT: Final = typed(Option(parse_duration, "seconds, or a duration such as 5m"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +109,7 @@ class Target:
 
 def siblings_url(app: str, directory: str | None) -> str:
     """Return the URL for --app and --directory."""
-    query = f"?{urlencode({'directory': directory})}" if directory else ""
+    query = f"?{urlencode({'directory': directory}, quote_via=quote)}" if directory else ""
     return f"cluster://siblings/{app}{query}"
 
 
@@ -99,12 +117,15 @@ def app_options(command: F) -> F:
     """Add --app and --directory, which may stand before or after the name of a command."""
     directory = click.option(
         "--directory",
-        type=click.Path(resolve_path=True),
+        type=typed(replace(PATH, parse=lambda text: str(Path(PATH.parse(text)).resolve()))),
         metavar="FOLDER",
         help="The directory= of that URL, if it has one.",
     )
     app = click.option(
-        "--app", metavar="NAME", help="The name in cluster://siblings/NAME, instead of --at."
+        "--app",
+        type=typed(TEXT),
+        metavar="NAME",
+        help="The name in cluster://siblings/NAME, instead of --at.",
     )
     return app(directory(command))
 
@@ -116,23 +137,26 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
     @click.option(
         "--at",
         envvar="CACHE_AT",
+        type=typed(ADDRESS),
         default=DEFAULT_AT,
         show_default=True,
         metavar="HOST:PORT",
         help="A member of the cluster.  [env: CACHE_AT]",
     )
-    @click.option("--cluster-name", default="cache", show_default=True, help="Name of the cluster.")
     @click.option(
-        "--secret", envvar="CACHE_SECRET", help="Secret of the cluster.  [env: CACHE_SECRET]"
-    )
-    @click.option(
-        "--timeout",
-        default=10.0,
+        "--cluster-name",
+        type=typed(TEXT),
+        default="cache",
         show_default=True,
-        metavar="SECONDS",
-        type=click.FloatRange(min=0, min_open=True),
-        help="Limit for each request. A command that queries several members waits at most 3 s for each.",
+        help="Name of the cluster.",
     )
+    @click.option(
+        "--secret",
+        type=typed(SECRET),
+        envvar="CACHE_SECRET",
+        help="Secret of the cluster.  [env: CACHE_SECRET]",
+    )
+    @timeout_option
     @tls_options
     @wraps(command)
     def with_target(
@@ -154,7 +178,7 @@ def target_options(command: F) -> Callable[..., Any]:  # Any: as click's own dec
         if directory and not app:
             raise click.UsageError("--directory needs --app, the name of the application")
         target = Target(
-            at=unbracket_ipv4(at),
+            at=at,
             cluster_name=cluster_name,
             secret=secret,
             timeout=timeout,
@@ -206,42 +230,34 @@ def _tls_files(certificate: str | None, key: str | None, ca: str | None) -> dict
     return None
 
 
+timeout_option: Final = click.option(
+    "--timeout",
+    default="10s",
+    show_default=True,
+    metavar="DURATION",
+    type=typed(SECONDS),
+    help="Limit for each request. A command that queries several members waits at most 3 s for each.",
+)
 map_option: Final = click.option(
-    "--map", "map_name", help="Name of the map.  [default: the NAME of --app, or default]"
+    "--map",
+    "map_name",
+    type=typed(TEXT),
+    help="Name of the map.  [default: the NAME of --app, or default]",
 )
 ttl_option: Final = click.option(
     "--ttl",
-    callback=lambda _, __, text: check_ttl(text),
+    callback=lambda _, __, text: text if ttl_argument(text) else None,
     help='Time to live: seconds, or text such as "1h30m"; "never" for no expiry.',
 )
 json_option: Final = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 
 
-def check_ttl(text: str | None) -> str | None:
-    """Return `text` if it is a valid time to live; raise a usage error otherwise."""
-    if text is None or text == "never":
-        return text
-    ttl_value(text)
-    return text
+def ttl_value(text: str) -> float | None:
+    """Return the seconds of a --ttl, or None for never."""
+    seconds: float | None = typed(or_none(SECONDS))("none" if text.strip() == "never" else text)
+    return seconds
 
 
-def ttl_value(text: str) -> float | str | None:
-    """Return the map's argument for a --ttl: seconds, text with units, or None for never."""
-    from cache.durations import parse_ttl
-
-    if text == "never":
-        return None
-    try:
-        value: float | str = float(text)
-    except ValueError:
-        value = text
-    try:
-        parse_ttl(value)
-    except (ValueError, TypeError) as error:
-        raise click.BadParameter(str(error), param_hint="--ttl") from error
-    return value
-
-
-def ttl_argument(text: str | None) -> dict[str, float | str | None]:
+def ttl_argument(text: str | None) -> dict[str, float | None]:
     """Return the keyword argument for --ttl: none when it was not given."""
     return {} if text is None else {"ttl": ttl_value(text)}

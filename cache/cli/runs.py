@@ -17,6 +17,7 @@ import click
 from cache.cli.options import json_option, siblings_url
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run, say, say_json, warn
 from cache.cli.tables import duration, local_time, table
+from cache.durations import BLANKS
 from cache.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ def load_app(_: object, __: object, name: str) -> App:
     from cache.background import IS_INSPECTED
     from cache.durable import App, SyncApp
 
+    name = name.strip(BLANKS)
     if "://" in name:
         try:
             return App(name)

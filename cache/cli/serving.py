@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from cache.cli.logs import start_log
-from cache.cli.options import DEFAULT_AT, tls_options
+from cache.cli.options import DEFAULT_AT, tls_options, typed
 from cache.cli.outcome import INTERRUPTED, exit_code, fail
 from cache.logs import GuardedLogger
+from cache.options import ADDRESS, split_url
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
@@ -34,7 +35,7 @@ def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
         name, separator, ttl = text.partition("=")
         if not separator or not name or not ttl:
             raise click.BadParameter(f"{text!r} is not NAME=TTL, for example users=5m")
-        ttls[name] = ttl_value(ttl)
+        ttls[name.strip()] = ttl_value(ttl)
     return ttls
 
 
@@ -61,6 +62,7 @@ def _discovery(_: object, __: object, text: str | None) -> dict[str, str]:
 )
 @click.option(
     "--bind",
+    type=typed(ADDRESS),
     metavar="HOST:PORT",
     help=f"Where to listen, packets and streams alike; port 0 picks a free one.  [default: {DEFAULT_AT}]",
 )
@@ -156,16 +158,14 @@ def _discovery(_: object, __: object, text: str | None) -> dict[str, str]:
 )
 @click.option(
     "--admit-timeout",
-    type=float,
-    metavar="SECONDS",
+    metavar="DURATION",
     help="Limit for waiting for approval.  [default: 300]",
 )
 @click.option("--write-quorum", type=int, help="Replicas that acknowledge a write.  [default: all]")
 @click.option("--member-quorum", type=int, help="Members in view needed to serve.  [default: 1]")
 @click.option(
     "--leave-timeout",
-    type=float,
-    metavar="SECONDS",
+    metavar="DURATION",
     help="Limit for migrating the data.  [default: 20]",
 )
 @click.option(
@@ -261,13 +261,12 @@ def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> Clu
     """
     import glob
     from dataclasses import replace
-    from urllib.parse import parse_qsl, urlencode
+    from urllib.parse import parse_qsl, quote, urlencode
 
     from cache.cluster.config import MapPolicy
     from cache.cluster.config.checks import check_address
     from cache.cluster.urls import read_url
     from cache.errors import ConfigError
-    from cache.options import split_url
 
     parts = split_url(url)
     if parts.scheme != "cluster":
@@ -278,13 +277,15 @@ def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> Clu
     if (bind := settings.pop("bind")) is not None:
         check_address("bind", bind)
         parts = parts._replace(netloc=bind)
-    query = parse_qsl(parts.query, keep_blank_values=True)
+    query = [(name.strip(), text) for name, text in parse_qsl(parts.query, keep_blank_values=True)]
     source_of = click.get_current_context().get_parameter_source
     for name in (_setting_of(name) for name, _ in query):
         if source_of(TLS_PARAMETERS.get(name, name)) is click.core.ParameterSource.ENVIRONMENT:
             settings[name] = None
     given = _url_options(settings)
-    kept = urlencode([pair for pair in query if not _is_overridden(pair[0], given)])
+    kept = urlencode(
+        [pair for pair in query if not _is_overridden(pair[0], given)], quote_via=quote
+    )
     config, name, of_map = read_url(parts._replace(query=kept), given)
     ttls = ({name: of_map["ttl"]} if "ttl" in of_map else {}) | map_ttls
     return replace(config, maps={glob.escape(one): MapPolicy(ttl=ttl) for one, ttl in ttls.items()})

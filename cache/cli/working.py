@@ -7,17 +7,10 @@ from pathlib import Path
 
 import click
 
+from cache.cli.options import typed
 from cache.cli.outcome import exit_code, fail
 from cache.errors import CacheError
-
-
-def _memory(_: object, __: object, text: str | None) -> int | None:
-    from cache.durable.supervisor.messages import memory_size
-
-    try:
-        return None if text is None else memory_size(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+from cache.options import MEMORY
 
 
 @click.command()
@@ -37,7 +30,7 @@ def _memory(_: object, __: object, text: str | None) -> int | None:
 @click.option(
     "--memory-max",
     metavar="SIZE",
-    callback=_memory,
+    type=typed(MEMORY),
     help="Resident memory above which a process is replaced, such as 512MiB.  [default: no limit]",
 )
 @click.option(

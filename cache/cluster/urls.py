@@ -7,7 +7,7 @@ A new field becomes an option automatically. Fields of nested settings have a pr
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import MISSING, Field, fields, replace
+from dataclasses import MISSING, fields, replace
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import SplitResult, unquote
 
@@ -26,18 +26,13 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.near.settings import NearCache
 from cache.errors import ConfigError
 from cache.options import (
-    FLAG,
-    LIST,
-    MEMORY,
     OBJECT,
-    PAIRS,
+    PATH,
     SECONDS,
-    SECRET,
-    SIZE_IN_BYTES,
     TEXT,
-    WHOLE,
     Option,
     choice,
+    option_of,
     or_none,
     read_options,
     require_one,
@@ -76,37 +71,8 @@ FROM_PLACE: Final = ("bind", "discovery")
 """Fields that come from the host and port, or from several options."""
 
 
-def _voters(text: str) -> str | int:
-    return text if text == "auto" else int(text)
-
-
-VOTERS: Final = Option(_voters, "auto, 1, 3, 5 or 7")
-
 Values = dict[str, Any]
 """Option values by name. Their receivers validate them."""
-
-
-def _option(field: Field[Any]) -> Option:  # Any: of any type
-    kind = str(field.type)
-    if field.name.endswith(("secret", "password", "token")):
-        return SECRET
-    if field.name in PARTS or field.name in ("lookup", "raft"):
-        return OBJECT
-    if field.name == "voters":
-        return VOTERS
-    if field.name == "memory_bytes_max":
-        return or_none(MEMORY)
-    if kind.startswith("tuple"):
-        return LIST
-    if kind.startswith("Mapping"):
-        return PAIRS if kind == "Mapping[str, str]" else OBJECT
-    kinds = {
-        "float": SECONDS,
-        "int": SIZE_IN_BYTES if "bytes" in field.name else WHOLE,
-        "bool": FLAG,
-    }
-    option = kinds.get(kind.removesuffix(" | None"), TEXT)
-    return or_none(option) if kind.endswith("| None") and option is not TEXT else option
 
 
 def _options() -> dict[str, Option]:
@@ -116,16 +82,16 @@ def _options() -> dict[str, Option]:
         "serializer": OBJECT,
         "near_cache": OBJECT,
         "discovery": choice(*DISCOVERIES),
-        "directory": TEXT,
+        "directory": PATH,
     }
     for name in SECRETS:
         table |= {f"{name}_env": TEXT, f"{name}_file": TEXT}
     for field in fields(ClusterConfig):
         if field.name not in FROM_PLACE:
-            table[field.name] = _option(field)
+            table[field.name] = option_of(field)
     parts = (*PARTS.items(), *DISCOVERIES.items(), ("near_cache", NearCache))
     for prefix, part in parts:
-        table |= {f"{prefix}.{field.name}": _option(field) for field in fields(part)}
+        table |= {f"{prefix}.{field.name}": option_of(field) for field in fields(part)}
     return table | {alias: table[name] for alias, name in ALIASES.items()}
 
 
@@ -223,7 +189,7 @@ def _resolve_several_secrets(values: Values) -> None:
     if not isinstance(variables, str) or "," not in variables:
         return
     require_one("cluster", values, "secret", "secret_env", "secret_file")
-    sources = [{"secret_env": variable} for variable in values.pop("secret_env").split(",")]
+    sources = [{"secret_env": one.strip()} for one in values.pop("secret_env").split(",")]
     for source in sources:
         resolve_secret("cluster", source)
     values["secret"] = tuple(source["secret"] for source in sources)
@@ -241,7 +207,7 @@ def from_config(config: object, given: Mapping[str, Any]) -> ClusterCache[Any]:
             "is made with its own arguments"
         )
     options = dict(given)
-    name = options.pop("map", None)
+    name = TEXT.read("map", options.pop("map", None))
     if not isinstance(name, str):
         raise ConfigError('map: a ClusterConfig needs the name of a map beside it, as map="users"')
     table = {name: option for name, option in _options().items() if name in OF_MAP}

@@ -14,7 +14,7 @@ from cache.cluster.transport.inbound import AGE_MAX
 from cache.durable.placement import WEIGHT_MAX, check_labels, check_resources
 from cache.durations import parse_ttl
 from cache.errors import ConfigError, require
-from cache.options import require_numbers
+from cache.options import read_fields
 
 DAY: Final = 86_400.0
 
@@ -29,7 +29,9 @@ Duration = float | timedelta | str
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AppConfig:
-    """Timeouts and limits of durable work. Durations are seconds.
+    """Timeouts and limits of durable work.
+
+    A duration is seconds, a `timedelta` or text such as "30d". A size is bytes or text such as "64MiB".
 
     Give all workers the same values, except for `weight`, `worker_name`, `tags` and `resources`.
     """
@@ -102,7 +104,7 @@ class AppConfig:
     """Time for which a failed run can be inspected and retried."""
 
     def __post_init__(self) -> None:
-        require_numbers(self)
+        read_fields(self)
         require_at_most(
             self,
             payload_bytes_max=32 * MIB,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from importlib.util import find_spec
 
 from cache.backends.host import HostCache
@@ -14,6 +15,7 @@ from cache.durable.databases.host.location import OnHost
 from cache.durable.databases.memory import InMemory
 from cache.errors import ConfigError
 from cache.opening import open_cache
+from cache.options import SECRET
 from cache.sync import SyncCache
 
 
@@ -29,12 +31,14 @@ def location_of(
     Raises:
         ConfigError: the URL is malformed, or the location cannot store durable work.
     """
+    where, keeper = SECRET.read("App", where), SECRET.read("keeper", keeper)
     scheme = where.partition("://")[0].lower() if isinstance(where, str) else None
     if isinstance(where, str) and scheme in ("postgresql", "postgres"):
         if find_spec("psycopg") is None:
             raise ConfigError("postgresql:// needs psycopg 3; install cachegrid[postgresql]")
         from cache.durable.databases.postgres.location import InPostgres  # noqa: PLC0415  # psycopg is an extra.
 
+        where = re.sub(r"^([^?]*\w)/+(?=\?|$)", r"\1", where)
         return InPostgres.of(where, name, keeper)
     if keeper is not None:
         raise ConfigError("keeper= applies only to a postgresql:// URL; leave it out")

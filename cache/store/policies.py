@@ -12,6 +12,7 @@ from typing import Any, Final
 from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ConfigError, require
 from cache.keys import Ttl
+from cache.options import CAPACITY, WHOLE, or_none
 
 OLDEST: Final = "oldest"
 LRU: Final = "lru"
@@ -77,8 +78,9 @@ class MapPolicy:
         if isinstance(self.max_idle, float):
             rule = f"must be at least {MAX_IDLE_MIN:g} second"
             require(self.max_idle >= MAX_IDLE_MIN, "max_idle", self.max_idle, rule)
-        for name in ("max_bytes", "max_entries"):
-            value = getattr(self, name)
+        for name, option in (("max_bytes", CAPACITY), ("max_entries", WHOLE)):
+            value = or_none(option).read(name, getattr(self, name))
+            object.__setattr__(self, name, value)
             is_count = isinstance(value, int) and not isinstance(value, bool) and value >= 1
             rule = "must be a whole number of at least 1, or None for no bound"
             require(is_count or value in (None, DEFAULT), name, value, rule)

@@ -312,7 +312,7 @@ def test_get_of_an_absent_key_exits_with_1(fake: type[FakeClient]) -> None:
     [
         ([], {"key": "k", "value": "7"}),
         (["--json"], {"key": "k", "value": 7}),
-        (["--ttl", "1h30m"], {"key": "k", "value": "7", "ttl": "1h30m"}),
+        (["--ttl", "1h30m"], {"key": "k", "value": "7", "ttl": 5400.0}),
         (["--ttl", "90"], {"key": "k", "value": "7", "ttl": 90.0}),
         (["--ttl", "never"], {"key": "k", "value": "7", "ttl": None}),
     ],

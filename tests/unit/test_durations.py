@@ -29,6 +29,12 @@ from cache.durations import UNITS, parse_ttl
         ("1h30m", 5400.0),
         ("1m1ms", 60.001),
         ("30m1h", 5400.0),
+        ("90", 90.0),
+        ("1h 30m", 5400.0),
+        ("\ufeff 1H\r\n", 3600.0),
+        (".5s", 0.5),
+        ("5 min", 300.0),
+        ("1 Day 2 hours", 93_600.0),
     ],
 )
 def test_what_is_understood(ttl: float | timedelta | str, seconds: float) -> None:
@@ -43,7 +49,7 @@ def test_none_means_never() -> None:
 
 @pytest.mark.parametrize(
     "ttl",
-    ["", "5", "s", "1x", "1h 30m", " 1h", "1h\n", "-1s", "+1s", "1.s", ".5s", "1H", "1e3s", "1,5s"],
+    ["", "s", "1x", "1h30", "1:30", "1 000s", "-1s", "+1s", "1.s", "1.2.3s", "1e3s", "1,5s"],
 )
 def test_text_that_is_not_understood_is_refused(ttl: str) -> None:
     """Guessing a unit would be wrong by a factor of 60."""
@@ -67,7 +73,11 @@ def test_other_types_are_refused(ttl: object) -> None:
         parse_ttl(ttl)  # type: ignore[arg-type]  # what a caller without types may pass
 
 
-@given(st.lists(st.tuples(st.integers(1, 999), st.sampled_from(UNITS)), min_size=1, max_size=6))
+@given(
+    st.lists(
+        st.tuples(st.integers(1, 999), st.sampled_from([*UNITS.items()])), min_size=1, max_size=6
+    )
+)
 def test_parts_add_up(parts: list[tuple[int, tuple[str, float]]]) -> None:
     """Any order, any number of times."""
     text = "".join(f"{number}{unit}" for number, (unit, _) in parts)

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from cache.cluster.ids import format_address, parse_address
 from cache.errors import ConfigError, require
 from cache.keys import plain_text
+from cache.options import check_host
 
 T = TypeVar("T")
 
@@ -81,7 +82,10 @@ def check_address(field_name: str, value: object, *, port_required: bool = False
     if not isinstance(value, str):
         raise ConfigError(f"{field_name}={value!r}: must be text, host:port")
     try:
+        if len(value.split()) > 1:
+            raise ValueError("an address has no space; separate several with commas")
         host, port = parse_address(value)
+        check_host(host)
     except ValueError as error:
         raise ConfigError(f"{field_name}={value!r}: {error}") from error
     if port_required and port == 0:

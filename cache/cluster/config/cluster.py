@@ -31,7 +31,7 @@ from cache.cluster.ids import (
 )
 from cache.errors import require
 from cache.features.stores.config import StoreConfig
-from cache.options import require_numbers
+from cache.options import ADDRESS, read_fields
 from cache.store.policies import LIFETIME_DEFAULT, MapPolicy, check_maps
 
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
@@ -238,7 +238,7 @@ class ClusterConfig:
 
     def __post_init__(self) -> None:
         make_plain(self)
-        require_numbers(self, apart=["weight"])
+        read_fields(self, apart=["weight"])
         self._check_secret()
         self._check_addresses()
         self._check_discovery()
@@ -272,10 +272,7 @@ class ClusterConfig:
         if self.advertise is not None:
             check_address("advertise", self.advertise)
         port_choices(self.port_range)
-        require(
-            not isinstance(self.peers, str), "peers", self.peers, "must be a sequence of host:port"
-        )
-        object.__setattr__(self, "peers", tuple(map(plain, self.peers)))
+        object.__setattr__(self, "peers", tuple(ADDRESS.read("peers", one) for one in self.peers))
         for peer in self.peers:
             check_address("peers", peer, port_required=True)
         host, _ = parse_address(self.bind)
@@ -296,9 +293,7 @@ class ClusterConfig:
     def _check_consistent(self) -> None:
         for name in ("data_dir", "dump_dir"):
             folder = getattr(self, name)
-            whole = isinstance(folder, str) and bool(folder) and "\0" not in folder
-            rule = "must be the path of a folder, as text"
-            require(folder is None or whole, name, folder, rule)
+            require(isinstance(folder, str | None), name, folder, "must be the path of a folder")
         make_absolute(self, "data_dir", "dump_dir")
         given = self.consistent
         rule = "must be a ConsistentConfig"

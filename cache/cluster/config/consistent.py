@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 from cache.cluster.config.checks import preset, require_at_most
 from cache.cluster.config.raft import RaftConfig
 from cache.errors import require
-from cache.options import require_numbers
+from cache.options import read_fields
 
 GROUPS_MAX: Final = 64
 VOTERS: Final = ("auto", 1, 3, 5, 7)
@@ -59,7 +59,7 @@ class ConsistentConfig:
     """Timing and limits of each group."""
 
     def __post_init__(self) -> None:
-        require_numbers(self)
+        read_fields(self)
         require_at_most(self, groups=GROUPS_MAX)
         require(
             isinstance(self.votes, bool | None), "votes", self.votes, "must be True, False or None"

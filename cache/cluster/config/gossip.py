@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from cache.errors import require
-from cache.options import require_numbers
+from cache.options import read_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +56,7 @@ class GossipConfig:
     """Largest packet sent, below the usual MTU of 1500."""
 
     def __post_init__(self) -> None:
-        require_numbers(self, apart=["packet_bytes_max"])
+        read_fields(self, apart=["packet_bytes_max"])
         require(
             self.probe_timeout <= self.probe_interval,
             "probe_timeout",

@@ -7,7 +7,7 @@ from typing import Final
 
 from cache.cluster.config.checks import make_plain
 from cache.errors import require
-from cache.options import require_numbers
+from cache.options import read_fields
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
@@ -86,7 +86,7 @@ class LimitsConfig:
 
     def __post_init__(self) -> None:
         make_plain(self)
-        require_numbers(self)
+        read_fields(self)
         needed = self.value_bytes_max + self.key_bytes_max + 64 * KIB
         rule = f"must be at least value_bytes_max + key_bytes_max + 64 KiB ({needed})"
         for name in ("frame_bytes_max", "resp_query_bytes_max"):

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from cache.cluster.config.limits import KIB, MIB
 from cache.errors import require
-from cache.options import require_numbers
+from cache.options import read_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +59,7 @@ class RaftConfig:
     """Entries that a learner may lack when it becomes a voter; fewer than a heartbeat brings."""
 
     def __post_init__(self) -> None:
-        require_numbers(self, apart=["clock_drift_max"])
+        read_fields(self, apart=["clock_drift_max"])
         require(
             self.election_timeout_min < self.election_timeout_max,
             "election_timeout_max",

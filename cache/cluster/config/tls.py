@@ -7,6 +7,7 @@ from pathlib import Path
 
 from cache.cluster.config.checks import make_absolute
 from cache.errors import require
+from cache.options import read_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +36,7 @@ class TlsConfig:
     addressed by IP, which certificates seldom name, and are identified by the authority."""
 
     def __post_init__(self) -> None:
+        read_fields(self, "tls.")
         for name in ("certificate", "key", "ca"):
             value = getattr(self, name)
             path = isinstance(value, (str, Path)) and str(value) not in ("", ".")

@@ -10,6 +10,7 @@ records and custom name servers need `dnspython`.
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.errors import ConfigError, require
 from cache.lookups import resolve
+from cache.options import read_fields
 
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
@@ -61,15 +63,16 @@ class DnsPeers(Discovery):
     """A custom DNS client. The default uses the system's resolver and `dnspython`."""
 
     def __post_init__(self) -> None:
-        is_name = isinstance(self.name, str) and 1 <= len(self.name) <= 253
-        require(is_name, "DnsPeers name", self.name, "must be a DNS name")
+        read_fields(self, "DnsPeers ", apart=["port"])
+        is_name = isinstance(self.name, str) and re.fullmatch(r"[\w.-]{1,253}", self.name)
+        rule = "must be a DNS name, without a space or a port"
+        require(bool(is_name), "DnsPeers name", self.name, rule)
         number = isinstance(self.port, int) and not isinstance(self.port, bool)
         is_port = self.port is None or (number and 1 <= self.port <= 65535)
         require(is_port, "DnsPeers port", self.port, "must be 1 to 65535, or None for SRV records")
         given = self.nameservers
-        is_list = isinstance(given, Sequence) and not isinstance(given, str)
+        is_list = isinstance(given, tuple)
         require(is_list, "DnsPeers nameservers", given, "must be a list of ip:port")
-        object.__setattr__(self, "nameservers", tuple(given))
         for server in given:
             check_address("DnsPeers nameservers", server, port_required=True)
         if self.lookup is None and (self.port is None or self.nameservers):

@@ -23,6 +23,7 @@ from cache.cluster.discovery.etcd_gateway import EtcdGateway
 from cache.cluster.ids import Address
 from cache.errors import require
 from cache.logs import GuardedLogger
+from cache.options import check_host, read_fields
 
 logger = GuardedLogger(__name__)
 
@@ -65,8 +66,9 @@ class EtcdPeers(Discovery):
     """PEM file with the private key of `certificate`."""
 
     def __post_init__(self) -> None:
+        read_fields(self, "EtcdPeers ", apart=["lease"])
         given = self.endpoints
-        is_list = isinstance(given, Sequence) and not isinstance(given, str)
+        is_list = isinstance(given, tuple)
         require(is_list and len(given) > 0, "EtcdPeers endpoints", given, "must be a list of URLs")
         for url in given:
             shown = re.sub(r"[^/]*@", "…@", str(url))
@@ -168,6 +170,7 @@ def _is_url(url: object) -> bool:
     """Return whether `url` names an HTTP server, and has no password that an error could show."""
     try:
         parts = urlsplit(url if isinstance(url, str) and "@" not in url else "")
-        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+        check_host(parts.hostname or "")
+        return parts.scheme in ("http", "https") and parts.port != 0
     except ValueError:
         return False

@@ -15,6 +15,7 @@ from cache.cluster.config.checks import check_address, make_absolute
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address
 from cache.errors import ConfigError, require
+from cache.options import ADDRESS, read_fields
 
 FILE_BYTES_MAX: Final = 256 * 1024
 """Maximum size of the file. A larger one would list more peers than a node uses."""
@@ -28,6 +29,7 @@ class PeersFile(Discovery, Presence):
     """Path of the file, which may be created later and may change at any time."""
 
     def __post_init__(self) -> None:
+        read_fields(self, "PeersFile ")
         is_path = isinstance(self.path, (str, Path)) and str(self.path) not in ("", ".")
         require(is_path, "PeersFile path", self.path, "must be the path of a file")
         make_absolute(self, "path")
@@ -62,8 +64,8 @@ def parse_peers(name: str, content: bytes) -> list[Address]:
         raise ConfigError(f"peers file {name!r}: is not UTF-8 text") from error
     found = []
     for number, line in enumerate(lines, 1):
-        text = line.partition("#")[0].strip()
-        if text:
-            check_address(f"peers file {name!r}, line {number}", text, port_required=True)
+        place = f"peers file {name!r}, line {number}"
+        if text := ADDRESS.read(place, line.partition("#")[0]):
+            check_address(place, text, port_required=True)
             found.append(Address(text))
     return found

@@ -26,6 +26,7 @@ from cache.cluster.ids import Address
 from cache.cluster.transport.names import STALE_SECONDS_MAX
 from cache.errors import ConfigError
 from cache.file_locks import HAS_FILE_LOCKS
+from cache.options import read_fields
 from cache.store.private import make_private_folder, read_private, runtime_folder, write_private
 
 APP_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -55,6 +56,7 @@ class Siblings(Discovery):
             raise ConfigError(
                 "discovery=Siblings(…): needs flock and Unix sockets; give peers instead"
             )
+        read_fields(self, "Siblings ")
         if not isinstance(self.app, str) or not APP_PATTERN.fullmatch(self.app):
             raise ConfigError(
                 f"Siblings app={self.app!r}: must be 1 to 64 letters, digits, dots, dashes or"

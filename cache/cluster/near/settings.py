@@ -9,7 +9,7 @@ from cache.errors import ConfigError
 from cache.interface import CacheStats
 from cache.local.cache import PolicyName
 from cache.local.eviction import POLICIES
-from cache.options import require_numbers
+from cache.options import read_fields
 
 BOUND_MIN: Final = 0.05
 BOUND_MAX: Final = 60.0
@@ -38,7 +38,7 @@ class NearCache:
     """
 
     def __post_init__(self) -> None:
-        require_numbers(self, apart=["staleness_bound"])
+        read_fields(self, apart=["staleness_bound"])
         bound = self.staleness_bound
         is_number = isinstance(bound, (int, float)) and not isinstance(bound, bool)
         if not (is_number and BOUND_MIN <= bound <= BOUND_MAX):

@@ -116,6 +116,4 @@ def _load_authorities(context: ssl.SSLContext, config: TlsConfig, field: str) ->
 
 
 def _bad(config: TlsConfig, field: str, rule: str) -> ConfigError:
-    path = str(getattr(config, field))
-    shown = "…" if "PRIVATE KEY" in path else repr(path)
-    return ConfigError(f"tls.{field}={shown}: {rule}")
+    return ConfigError(f"tls.{field}={str(getattr(config, field))!r}: {rule}")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import msgspec
 
 from cache.durable.data.kills import Culprit
@@ -24,10 +22,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 def memory_size(text: str) -> int:
     """Return the bytes of `--memory-max`, or raise `ValueError`."""
-    with suppress(ValueError):
-        if isinstance(size := MEMORY.read(text), int) and size > 0:
-            return size
-    raise ValueError(f"{text!r} is no size; write one with a unit, such as 512MiB")
+    size: int = MEMORY.read("--memory-max", text)
+    return size
 
 
 class Joining(msgspec.Struct, frozen=True, tag=True):

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from cache.errors import require
 from cache.keys import Key
-from cache.options import require_numbers
+from cache.options import read_fields
 from cache.serializers import Serializer
 
 THROUGH: Final = "through"
@@ -102,7 +102,7 @@ class StoreConfig:
     """The serializer that the map's handles use, if it is not MessagePack."""
 
     def __post_init__(self) -> None:
-        require_numbers(self)
+        read_fields(self)
         require(isinstance(self.store, MapStore), "store", self.store, "must be a MapStore")
         require(self.write in WRITES, "write", self.write, f"must be one of {WRITES}")
         require(isinstance(self.read, bool), "read", self.read, "must be True or False")

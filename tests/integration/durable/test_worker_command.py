@@ -209,7 +209,7 @@ def test_a_process_that_leaks_is_replaced_between_tasks(shop, start):
         ("import absent", ["shop"], 1, "No module named 'absent'"),
         ("from cache.durable import App; app = App('local://')", ["shop"], 2, "in one process"),
         (ON_A_FILE, ["shop", "--processes=1"], 1, "shop.py/shop"),
-        ("", ["shop", "--memory-max=512"], 2, "such as 512MiB"),
+        ("", ["shop", "--memory-max=512"], 2, "write 512MiB"),
         (MODULE, ["shop", "--processes=1", "--memory-max=1MiB"], 1, "beyond --memory-max=1MiB"),
     ],
     ids=[

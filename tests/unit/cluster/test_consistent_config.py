@@ -17,7 +17,7 @@ from tests.unit.test_cli_node import parsed
     ("field", "value"),
     [
         ("expected_size", 0),
-        ("expected_size", "3"),
+        ("expected_size", "three"),
         ("expected_size", True),
         ("groups", 0),
         ("groups", 65),
@@ -25,7 +25,7 @@ from tests.unit.test_cli_node import parsed
         ("voters", 9),
         ("voters", 3.0),
         ("voters", True),
-        ("voters", "3"),
+        ("voters", "three"),
         ("voters", None),
         ("replace_after", 0.3),
         ("replace_after", float("inf")),

@@ -76,7 +76,7 @@ async def test_each_form_is_made_of_the_other(store: Single | Many) -> None:
         ("read", {"read": 1}),
         ("timeout", {"timeout": 0}),
         ("delay", {"delay": -1}),
-        ("backoff_max", {"backoff_max": "1s"}),
+        ("backoff_max", {"backoff_max": "soon"}),
         ("batch_max", {"batch_max": 0}),
         ("queue_max", {"queue_max": 1.5}),
     ],

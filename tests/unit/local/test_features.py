@@ -24,7 +24,7 @@ def test_a_cache_that_uses_no_feature_loads_none():
 
 
 def test_a_value_over_the_limit_is_refused_before_anything_changes():
-    with SyncCache("local://?max_bytes=1000") as shop:
+    with SyncCache("local://?max_bytes=1000B") as shop:
         shop.register_processor("grow", lambda entry: entry.set(LARGE))
         shop.set("k", "old")
         for write in (

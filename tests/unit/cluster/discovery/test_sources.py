@@ -119,9 +119,9 @@ def test_without_dnspython_what_needs_it_says_so(monkeypatch: pytest.MonkeyPatch
         (lambda: DnsPeers(""), "DnsPeers name"),
         (lambda: DnsPeers("a", 0), "DnsPeers port"),
         (lambda: DnsPeers("a", 1, nameservers=("127.0.0.1",)), "DnsPeers nameservers"),
-        (lambda: DnsPeers("a", 1, nameservers="127.0.0.1:53"), "DnsPeers nameservers"),  # type: ignore[arg-type]
+        (lambda: DnsPeers("a", 1, nameservers=53), "DnsPeers nameservers"),  # type: ignore[arg-type]
         (lambda: EtcdPeers(endpoints=()), "EtcdPeers endpoints"),
-        (lambda: EtcdPeers(endpoints="http://a:1"), "EtcdPeers endpoints"),  # type: ignore[arg-type]
+        (lambda: EtcdPeers(endpoints=2379), "EtcdPeers endpoints"),  # type: ignore[arg-type]
         (lambda: EtcdPeers(endpoints=("a:1",)), "EtcdPeers endpoints"),
         (lambda: EtcdPeers(endpoints=("http://a:x",)), "EtcdPeers endpoints"),
         (lambda: EtcdPeers(endpoints=("http://[",)), "EtcdPeers endpoints"),

@@ -21,7 +21,7 @@ from cache.errors import ConfigError
         ("staleness_bound", 0.0),
         ("staleness_bound", 61),
         ("staleness_bound", math.nan),
-        ("staleness_bound", "1s"),
+        ("staleness_bound", "soon"),
         ("policy", "random"),
     ],
 )

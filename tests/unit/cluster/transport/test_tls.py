@@ -335,10 +335,9 @@ async def test_a_certificate_without_the_secret_cannot_relay_a_handshake(
 
 def test_a_key_in_the_place_of_its_path_is_not_shown(issue: Issue) -> None:
     tls = issue()
-    mistaken = replace(tls, key=Path(tls.key).read_text())
 
-    with pytest.raises(ConfigError, match=r"^tls\.key=…: cannot be read") as raised:
-        SocketTransport(LOOPBACK, tls=mistaken).load_tls()
+    with pytest.raises(ConfigError, match=r"^tls\.key=…: .* the key itself$") as raised:
+        replace(tls, key=Path(tls.key).read_text())
 
     assert raised.value.__cause__ is None
 
