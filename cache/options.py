@@ -258,10 +258,12 @@ def split_url(url: str) -> SplitResult:
         raise ConfigError("URL of a cache: must begin with a scheme, such as local://")
     scheme, hosts, path, query = found[1].lower(), found[2], found[3], found[4]
     path = "/".join(name.strip(BLANKS) for name in path.split("/")).rstrip("/")
+    settings = (pair.split("=", 1) for pair in query.split("&") if pair.strip(BLANKS))
+    query = "&".join("=".join(word.strip(BLANKS) for word in pair) for pair in settings)
     pairs = parse_qsl(query, keep_blank_values=True)
     # Errors, logs and the names of maps show these parts, so no secret may get past this point in one.
     shown = [unquote(f"://{hosts}"), unquote(path), *(name for name, _ in pairs)]
-    shown += [text for name, text in pairs if not re.search(r"(secret|password|token)\s*$", name)]
+    shown += [text for name, text in pairs if not name.endswith(("secret", "password", "token"))]
     faults = {
         # A / in a password ends the host early, and moves the @ into the path.
         "credentials before an @ are not supported; pass a secret with secret_env=NAME, the environment"
@@ -307,11 +309,11 @@ def read_options(
     """
     # Any: values, as their receiver takes them.
     values: dict[str, Any] = {}
-    for pair in filter(str.strip, query.split("&")):
+    for pair in filter(None, query.split("&")):
         name, equals, text = pair.partition("=")
         if not equals or table.keys() & re.findall(r"[?;,\s]([\w.]+)=", text):
             raise ConfigError(f"{scheme}://: options must be name=value, with & between them")
-        name = unquote(name).strip(BLANKS)
+        name = unquote(name)
         if name not in table and ("@" in query or any(table[known].is_secret for known in values)):
             raise ConfigError(
                 f"{scheme}://: option number {len(values) + 1} is unknown, and may be part of a secret "

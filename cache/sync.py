@@ -24,7 +24,7 @@ from typing import (
 )
 
 from cache.background import IS_INSPECTED
-from cache.durations import DEFAULT, Wait
+from cache.durations import BLANKS, DEFAULT, Wait
 from cache.engines import DirectEngine, Engine, LoopEngine, Method, SyncFactory, engine_for
 from cache.entries import ABSENT
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
@@ -132,7 +132,7 @@ class SyncCache(Generic[V]):
         """
         if options not in SyncCache._shared_options:
             SyncCache._shared_options.append(options)
-        key = url, SyncCache._shared_options.index(options), folder_of_tests()
+        key = url.strip(BLANKS), SyncCache._shared_options.index(options), folder_of_tests()
         handles = SyncCache._shared.get(key)
         if handles is None:  # If two threads race, one discards its cache, which has not started.
             raising, allowing = SyncCache.open(url, **options), SyncCache.__new__(SyncCache)

@@ -16,6 +16,7 @@ from cache.interface import Cache
 from cache.options import (
     FLAG,
     OBJECT,
+    PATH,
     SECONDS,
     SECRET,
     TEXT,
@@ -43,9 +44,9 @@ REDIS_OPTIONS: Final[Mapping[str, Option]] = {
     "username": TEXT,
 }
 TLS_OPTIONS: Final[Mapping[str, Option]] = {
-    "tls.ca": TEXT,
-    "tls.certificate": TEXT,
-    "tls.key": TEXT,
+    "tls.ca": PATH,
+    "tls.certificate": PATH,
+    "tls.key": PATH,
     "tls.check_hostname": FLAG,
 }
 SENTINEL_OPTIONS: Final[Mapping[str, Option]] = {

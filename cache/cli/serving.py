@@ -277,7 +277,7 @@ def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> Clu
     if (bind := settings.pop("bind")) is not None:
         check_address("bind", bind)
         parts = parts._replace(netloc=bind)
-    query = [(name.strip(), text) for name, text in parse_qsl(parts.query, keep_blank_values=True)]
+    query = parse_qsl(parts.query, keep_blank_values=True)
     source_of = click.get_current_context().get_parameter_source
     for name in (_setting_of(name) for name, _ in query):
         if source_of(TLS_PARAMETERS.get(name, name)) is click.core.ParameterSource.ENVIRONMENT:

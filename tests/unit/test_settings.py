@@ -190,5 +190,10 @@ def test_a_discovery_refuses_a_host_with_a_space():
         EtcdPeers(endpoints=["http://etcd one:2379"])
 
 
+def test_blanks_around_a_url_name_the_same_shared_cache():
+    with cache.SyncCache.shared("local://?max_entries=81") as shared:
+        assert cache.SyncCache.shared(" local://?max_entries=81\n") is shared
+
+
 def test_an_escape_keeps_any_character_in_a_name():
     assert cache.open(f"{PAGES}%26a%3Db%20").name == "pages&a=b "
