@@ -184,6 +184,8 @@ class LocalCache(InProcessCache[V]):
             if not self._closed and self._timer_loop is asyncio._get_running_loop():
                 self._timer, self._sweep_at = None, -math.inf
                 self._now()
+                if self._home is not None:
+                    self._home.free()
 
     def _in_child(self) -> None:
         self._timer = self._timer_loop = None

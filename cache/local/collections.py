@@ -13,7 +13,7 @@ from cache.features.backend import Backend
 from cache.keys import Key
 from cache.local.store import Held, Store
 from cache.store.addresses import At
-from cache.store.items import Head, Item, Items, encode_head
+from cache.store.items import REMOVALS, Head, Item, Items, encode_head
 from cache.store.operation import Operation
 from cache.store.rows import Entry, Rows
 from cache.store.schema import ITEMS
@@ -61,6 +61,8 @@ class LocalHome:
         """Remove the items of collections that have left the cache, in whichever way."""
         while self._ended:
             self.items.clear(self._ended.pop())
+            while self.items.purge(REMOVALS):
+                pass
 
     def get(self, at: At, now: float) -> Entry | None:
         """Return a key's entry. That of a plain value is empty."""

@@ -1,7 +1,8 @@
 """The items of collections.
 
-A collection is an entry whose value is a `Head`, and rows of `items` with that entry's id. So whatever
-expires, evicts, removes or counts entries treats it as a whole.
+A collection is an entry whose value is a `Head`, and rows of `items` that `collections` ties to that entry.
+So whatever expires, evicts, removes or counts entries treats it as a whole. Removing a large one only cuts
+that tie, because other writers wait for the transaction. Its items are then purged like expired entries.
 """
 
 from __future__ import annotations
@@ -28,6 +29,11 @@ Scores = tuple[float, float]
 """The scores from the first to the second, with both."""
 
 ANY: Final[Scores] = -math.inf, math.inf
+
+REMOVALS: Final = 1024
+"""Items that go in the transaction that ends their collection."""
+
+_OF: Final = "collection = (select id from collections where entry = ?)"
 
 
 class Item(NamedTuple):
@@ -72,7 +78,7 @@ class Items:
 
     def get(self, entry: int, name: bytes) -> Item | None:
         """Return an item by its name."""
-        query = "select name, value, score from items where entry = ? and name = ?"
+        query = f"select name, value, score from items where {_OF} and name = ?"
         found = self._run(query, (entry, name)).fetchall()
         return Item._make(found[0]) if found else None
 
@@ -104,7 +110,7 @@ class Items:
     def page(self, entry: int, first: bytes, limit: int, bytes_max: int) -> tuple[list[Item], Span]:
         """Return at least one of the items from a name on, and the span of which they are all."""
         items: list[Item] = []
-        query = "select name, value, score from items where entry = ? and name >= ? order by name"
+        query = f"select name, value, score from items where {_OF} and name >= ? order by name"
         for item in map(Item._make, self._run(query, (entry, first))):
             if len(items) == limit or bytes_max < 0:
                 self._run("")  # It ends the statement.
@@ -119,7 +125,7 @@ class Items:
         """Return what `write` would make of a head. Each name occurs once."""
         length = head.length + len(items)
         size = head.bytes + sum(_weight(one.name, len(one.value), one.score) for one in items)
-        query = "select length(value), score from items where entry = ? and name = ?"
+        query = f"select length(value), score from items where {_OF} and name = ?"
         for name in () if entry is None else (*removed, *(one.name for one in items)):
             for value_bytes, score in self._run(query, (entry, name)).fetchall():
                 length, size = length - 1, size - _weight(name, value_bytes, score)
@@ -128,23 +134,42 @@ class Items:
     def write(self, entry: int, items: Iterable[Item], removed: Iterable[bytes]) -> None:
         """Remove some items, and store others."""
         for name in removed:
-            self._run("delete from items where entry = ? and name = ?", (entry, name))
+            self._run(f"delete from items where {_OF} and name = ?", (entry, name))
+        self._run("insert or ignore into collections (entry) values (?)", (entry,))
         for item in items:
             self._run(
-                "insert into items (entry, name, value, score) values (?1, ?2, ?3, ?4)"
+                "insert into items select id, ?4, ?2, ?3 from collections where entry = ?1"
                 " on conflict do update set value = ?3, score = ?4",
                 (entry, *item),
             )
 
     def clear(self, entry: int, within: Span = ALL) -> None:
-        """Remove items."""
-        condition, values = _condition(entry, within, None)
-        self._run(f"delete from {condition}", values)
+        """Remove items. With `ALL`, some may be left for `purge`, but nobody sees them."""
+        if within == ALL:
+            query = "update collections set entry = null where entry = ? returning id"
+            for (id_,) in self._run(query, (entry,)).fetchall():
+                self._purge(id_, REMOVALS)
+        else:
+            condition, values = _condition(entry, within, None)
+            self._run(f"delete from {condition}", values)
+
+    def purge(self, limit: int) -> bool:
+        """Remove up to `limit` items of a collection that has ended, and return whether there was one."""
+        found = self._run("select id from collections where entry is null limit 1").fetchall()
+        if found:
+            self._purge(found[0][0], limit)
+        return bool(found)
+
+    def _purge(self, id_: int, limit: int) -> None:
+        some = "select rowid from items where collection = ? limit ?"
+        cursor = self._run(f"delete from items where rowid in ({some})", (id_, limit))
+        if cursor.connection.changes() < limit:
+            self._run("delete from collections where id = ?", (id_,))
 
 
 def _condition(entry: int, within: Span, scores: Scores | None) -> tuple[str, list[object]]:
     index = "items_name" if scores is None else "items_score"
-    condition = f"items indexed by {index} where entry = ? and name >= ?"
+    condition = f"items indexed by {index} where {_OF} and name >= ?"
     values: list[object] = [entry, within[0]]
     if within[1] is not None:
         condition, values = f"{condition} and name < ?", [*values, within[1]]

@@ -31,7 +31,7 @@ from cache.store.changes import (
     RecordChange,
     absence_of,
 )
-from cache.store.items import Item
+from cache.store.items import ALL, Item
 from cache.store.records import LogRow, Logs, Records
 from cache.store.rows import (
     CHANGES,
@@ -224,10 +224,11 @@ class MemberRows(Rows):
         )
 
     def _write_items(
-        self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes]
+        self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes], *, is_whole: bool
     ) -> None:
-        super()._write_items(at, id_, items, removed)
-        self.note_change(ItemsChange(*at, items, removed))
+        super()._write_items(at, id_, items, removed, is_whole=is_whole)
+        # A replica that is being copied may still have an earlier collection under the key of a new one.
+        self.note_change(ItemsChange(*at, items, removed, ALL if is_whole else None))
 
     def _purged_at(self, entry: Entry, now: float) -> float:
         """Only its owner ends a collection. A renewal may be on its way, and that brings no items."""
@@ -293,7 +294,7 @@ class MemberRows(Rows):
             for id_, terms in self.run(query, ids).fetchall():
                 self._drop_terms(self._map(name), id_, decode(terms))
             self.run("delete from entries where id >= ? and id < ?", ids)
-            self.run("delete from items where entry >= ? and entry < ?", ids)
+            self.run("update collections set entry = null where entry >= ? and entry < ?", ids)
             self._header.replace_stamps()
         # The logs of a whole shard have the spot of whichever operation wrote to them.
         query = (
@@ -377,7 +378,7 @@ class MemberRows(Rows):
         if (entry := self._find(at)) is not None and is_collection(entry.value):
             if change.cleared is not None:
                 self.items.clear(entry.id, change.cleared)
-            self._write_items(at, entry.id, change.items, change.removed)
+            self._write_items(at, entry.id, change.items, change.removed, is_whole=False)
 
     def _take_entry(self, change: EntryChange, now: float) -> None:
         if self.take_alone(change, now):

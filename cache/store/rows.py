@@ -387,11 +387,11 @@ class Rows:
             self.settings.check_size(at[0], head.bytes, head.kind)
             self.signal(at)
         entry = self._put(at, encode_head(head), expiry, None, now)
-        self._write_items(at, entry.id, items, removed)
+        self._write_items(at, entry.id, items, removed, is_whole=head.length == len(items))
         return entry
 
     def _write_items(
-        self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes]
+        self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes], *, is_whole: bool
     ) -> None:
         self.written += ROW_BYTES * len(removed)
         self.written += sum(ROW_BYTES + 3 * len(one.name) + len(one.value) for one in items)
@@ -611,15 +611,16 @@ class Rows:
                 )
         for number, entries in expired.items():
             self.remove_each(self._map_by_number(number).name, entries, "expired", now)
-        return limit in (len(due), record_count)
+        return self.items.purge(limit) or limit in (len(due), record_count)
 
     def _purged_at(self, entry: Entry, now: float) -> float:
         return entry.deadline
 
     def has_due(self, now: float) -> bool:
-        """Return whether `purge` would find an entry or a record."""
+        """Return whether `purge` would find an entry, a record or an item."""
         query = "select 1 from entries where due <= ?1 union all select 1 from records where deadline <= ?1"
-        return bool(self.run(f"{query} limit 1", (now,)).fetchall())
+        ended = "select 1 from collections where entry is null"
+        return bool(self.run(f"{query} union all {ended} limit 1", (now,)).fetchall())
 
     def sample(self, name: str, share: float, limit: int) -> list[tuple[int, int, int, float]]:
         """Return the spot, version, bytes and deadline of entries, from a share of the way through a map."""

@@ -42,9 +42,10 @@ WATCH_MAPS: Final = """
 is empty by definition, which spares each write a page."""
 
 ITEMS: Final = """
-    create table items (entry int, score real, name blob, value blob);
-    create unique index items_name on items (entry, name);
-    create index items_score on items (entry, score, name) where score is not null;"""
+    create table collections (id integer primary key, entry int unique);
+    create table items (collection int, score real, name blob, value blob);
+    create unique index items_name on items (collection, name);
+    create index items_score on items (collection, score, name) where score is not null;"""
 
 SCHEMA: Final = f"""
     pragma auto_vacuum = full;

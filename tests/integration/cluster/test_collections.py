@@ -115,6 +115,18 @@ async def test_only_its_owner_ends_an_expired_collection(cluster):
     assert [one.name for one in await items_on(cluster, 1, key)] == [b"snew"]
 
 
+@simulated(size=2, partition_count=4)
+async def test_a_new_collection_replaces_one_that_a_copy_has_yet_to_remove(cluster):
+    key, replicas = keys_of(cluster, 0)[0], node_of(cluster, 1)._services.replication.replicas
+    await call(cluster, 0, "set_of", key, "add", "old")
+    marks = [(ENTRY, *locate_in_cluster("users", b"s" + key.encode()))]
+    stale = await run_on(cluster, 1, lambda: replicas.export(marks, 1))
+    await cluster.member(0).map("users").delete(key)
+    await run_on(cluster, 1, lambda: replicas.take(stale))
+    await call(cluster, 0, "set_of", key, "add", "new")
+    assert [one.name for one in await items_on(cluster, 1, key)] == [b"snew"]
+
+
 @simulated(size=3, partition_count=6)
 async def test_a_waiting_pop_survives_its_owner(cluster):
     key = keys_of(cluster, 0)[0]

@@ -131,6 +131,17 @@ def test_the_items_and_their_bytes_go_with_the_entry(rows, end):
     assert rows.totals_of(AT[0]).bytes < 200
 
 
+def test_a_large_collection_ends_at_once_and_is_purged_in_steps(rows):
+    SetRows(rows, AT, NOW).add(b"%d" % one for one in range(3000))
+    rows.remove(AT, NOW)
+    SetRows(rows, AT, NOW).add([b"7"])
+    assert SetRows(rows, AT, NOW).members() == [b"7"]
+    assert item_count(rows) > 1000
+    while rows.has_due(NOW):
+        assert rows.purge(NOW, 256)
+    assert (item_count(rows), SetRows(rows, AT, NOW).members()) == (1, [b"7"])
+
+
 def test_a_change_costs_the_same_in_a_large_collection(rows):
     def steps(size):
         rows.remove(AT, NOW), rows.remove(OTHER, NOW)
