@@ -59,7 +59,9 @@ def _is_test_run() -> bool:
     if "django.conf" not in sys.modules:
         return False
     if "pytest_django" in sys.modules:  # It loads the settings first, if the project has any.
-        return bool(os.environ.get("DJANGO_SETTINGS_MODULE"))
+        return (
+            "DJANGO_SETTINGS_MODULE" in os.environ or sys.modules["django.conf"].settings.configured
+        )
     return sys.argv[1:2] == ["test"] and "django.core.management" in sys.modules
 
 

@@ -25,7 +25,16 @@ FRAMEWORKS: Final = (
     "limits",
     "starsessions",
 )
-TOOLS: Final = ("httpx", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
+TOOLS: Final = (
+    "hiredis",
+    "redis",
+    "httpx",
+    "hypothesis",
+    "pytest",
+    "pytest-asyncio",
+    "pytest-timeout",
+    "pytest-xdist",
+)
 
 
 def requirements() -> list[str]:

@@ -25,8 +25,9 @@ URL: Final = "cluster://127.0.0.1:0/suite?preset=local&partitions=16"
 SUITES: Final = {
     "aiohttp-session": ("2.12.1", 12),
     "cachelib": ("0.17.2", 21),
+    "channels-redis": ("4.3.0", 23),
     "django": ("5.2.20", 207),
-    "django-redis": ("7.0.0", 61),
+    "django-redis": ("7.0.0", 62),
     "dogpile": (None, 32),
     "flask-caching": ("2.5.1", 130),
     "limits": ("5.8.0", 30),
@@ -39,6 +40,7 @@ RETRY_COUNT: Final = 5
 TIMED: Final = {
     "aiohttp-session": r"::test_load_session_dont_load_expired_session",
     "cachelib": r"::test_expiration",
+    "channels-redis": r"::test_(groups_(basic|same_prefix|multiple_hosts\w*)|message_expiry\w+)",
     "django": r"::test_(expiration|set_many_expiration|touch|view_decorator|cache_page_timeout)",
     "django-redis": r"::test_(p?ttl|p?expire|setnx_timeout|timeout\w*|touch_\w+_timeout|touch_forever)",
     "dogpile": r"::test_(region_expire|threaded_dogpile)",
@@ -60,6 +62,8 @@ def run_suite(project: str, url: str) -> Outcomes:
     options += [f"--confcutdir={DRIVERS}", "-o", f"pythonpath='{folder / 'src'}'"]
     if project == "aiohttp-session":
         options += ["-p", "aiohttp.pytest_plugin"]
+    if project == "channels-redis":
+        options += ["-p", "pytest_asyncio.plugin", "-o", "asyncio_mode=auto"]
     env = {"BACKEND_URL": url, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     outcomes = run_pytest(folder, str(driver), *options, env=env)
     for _ in range(RETRY_COUNT):
@@ -76,6 +80,8 @@ def run_suite(project: str, url: str) -> Outcomes:
 def on_cluster(project: str) -> Outcomes:
     with SyncCache.open(URL) as member:
         assert isinstance(member.cache, ClusterCache)
+        if project == "channels-redis":  # A member in the process would belong to one event loop.
+            return run_suite(project, f"client://{member.cache.node.address}/suite")
         return run_suite(project, f"{URL}&peers={member.cache.node.address}")
 
 

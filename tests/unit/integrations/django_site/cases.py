@@ -6,6 +6,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+from asgiref.testing import ApplicationCommunicator
+from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 from django.core.cache import cache, caches
 from django.db import connection, transaction
@@ -35,6 +37,29 @@ class Isolation(SimpleTestCase):
         script = f"import cache; cache.SyncCache.open({settings.URL!r}).set(':1:child', 1)"
         subprocess.run([sys.executable, "-c", script], check=True)
         assert 1 == cache.get("child")
+
+
+class Chat(AsyncWebsocketConsumer):
+    groups = ("room",)
+
+    async def receive(self, text_data):
+        await self.channel_layer.group_send("room", {"type": "said", "text": text_data})
+
+    async def said(self, event):
+        await self.send(event["text"])
+
+
+class Consumers(TransactionTestCase):
+    async def test_a_message_reaches_all_sockets_of_a_group(self):
+        sockets = [ApplicationCommunicator(Chat.as_asgi(), {"type": "websocket"}) for _ in range(2)]
+        for socket in sockets:
+            await socket.send_input({"type": "websocket.connect"})
+            await socket.receive_output(60)
+        await sockets[0].send_input({"type": "websocket.receive", "text": "hello"})
+        for socket in sockets:
+            assert "hello" == (await socket.receive_output(60))["text"]
+            await socket.send_input({"type": "websocket.disconnect", "code": 1000})
+            await socket.wait(60)
 
 
 def run(statement):

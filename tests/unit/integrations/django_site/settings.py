@@ -7,6 +7,9 @@ from cache import SyncCache
 
 URL = os.environ["SITE_URL"]
 CACHES = {"default": {"BACKEND": "cache.integrations.django.Cache", "LOCATION": URL}}
+CHANNEL_LAYERS = {
+    "default": {"BACKEND": "cache.integrations.channels.Layer", "CONFIG": {"url": URL}}
+}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
 USE_TZ = True
 
