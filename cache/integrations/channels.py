@@ -81,6 +81,7 @@ class Layer(BaseChannelLayer):
             )
         self._name = f"channels{FORMAT}:{prefix}"
         self._cache: Cache[Any] = root.namespace(self._name)
+        self._topic(self.client_prefix)  # A cache without topics raises now, not at a send.
         self._bells: dict[tuple[asyncio.AbstractEventLoop, str], _Bell] = {}
 
     async def new_channel(self, prefix: str = "specific") -> str:

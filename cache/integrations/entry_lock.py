@@ -11,6 +11,7 @@ from typing import Any, Self  # Any: the cache holds other values, too
 
 from cache.errors import LockLostError, LockTimeoutError
 from cache.interface import CacheEntry
+from cache.local import NullCache
 from cache.sync import SyncCache
 
 
@@ -37,7 +38,10 @@ class EntryLock:
         blocking_timeout: float | None = None,
         thread_local: bool = True,
     ) -> None:
-        self._cache = cache
+        if not cache.cache._has_locks():  # It could take the lock, but not release it safely.
+            raise cache.cache._lacks("locks")
+        # `null://` keeps no entry, and its locks work as those of `local://`.
+        self._cache = SyncCache.shared("local://") if isinstance(cache.cache, NullCache) else cache
         self.name, self.timeout, self.sleep = name, timeout or None, sleep
         self.blocking, self.blocking_timeout = blocking, blocking_timeout
         self._own = threading.local() if thread_local else SimpleNamespace()

@@ -87,8 +87,8 @@ async def test_flush_spares_other_layers_and_entries(url):
     assert ({}, 1) == (await other.receive("ada"), SyncCache.shared(url).get("k"))
 
 
-def test_a_cache_that_belongs_to_one_loop_is_refused():
-    url = "cluster://127.0.0.1:0/chat"
-    with pytest.raises(ConfigError, match="cluster://siblings"):
+@pytest.mark.parametrize("url", ["cluster://127.0.0.1:0/chat", "redis://127.0.0.1:1/0"])
+def test_a_cache_that_cannot_serve_a_layer_is_refused_before_it_connects(url):
+    with pytest.raises(ConfigError, match="cluster://"):
         Layer(url)
     SyncCache.shared(url).close()

@@ -209,3 +209,13 @@ def test_an_outage_is_ignored_only_on_request(away, caplog) -> None:
         backend.lock("k").acquire()
     with pytest.raises(UnavailableError):
         Cache(away, {"OPTIONS": {"IGNORE_EXCEPTIONS": "false"}}).get("k")
+
+
+def test_a_lock_works_with_a_cache_that_keeps_nothing_and_is_refused_by_redis() -> None:
+    backend = Cache("null://", {})
+    with backend.shared, backend.lock("l"):
+        assert not backend.lock("l").acquire(blocking=False)
+    backend = Cache("redis://127.0.0.1:1/0", {})  # It never connects.
+    with pytest.raises(ConfigError, match="no locks"):
+        backend.lock("l")
+    backend.shared.close()
