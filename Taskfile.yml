@@ -202,7 +202,7 @@ tasks:
     # These libraries pin other versions than the tests need, so they get their own environment.
     cmds:
       - '"{{.PYTHON}}" -m venv .venv-tasks'
-      - '"{{.PYTHON}}" -m pip --python .venv-tasks install -qq --editable ".[cli]" --group bench-tasks'
+      - '"{{.PYTHON}}" -m pip --python .venv-tasks install -qq --editable . --group bench-tasks'
       - ".venv-tasks/bin/python benchmarks/bench_task_bars.py {{.CLI_ARGS}}"
 
   bench-raft:

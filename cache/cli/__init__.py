@@ -1,5 +1,8 @@
 """The command line. `commands.py` lists the commands."""
 
-from cache.cli.entry import main
 
-__all__ = ["main"]
+def main() -> None:
+    """Run the command line, and exit with its code."""
+    from cache.cli.commands import cli
+
+    cli(prog_name="cache")

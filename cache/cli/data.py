@@ -1,4 +1,4 @@
-"""`cache get`, `set`, `delete`, `incr`: one key or a few, through any member."""
+"""`cache get`, `set`, `delete`, `incr` and `keys PATTERN`: entries, through any member."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cache.cli.options import (
     ttl_argument,
     ttl_option,
 )
-from cache.cli.outcome import NOT_FOUND, fail, say
+from cache.cli.outcome import NOT_FOUND, fail, say, say_json
 from cache.cli.requests import call_member
 
 
@@ -112,6 +112,17 @@ def incr(
     """Add DELTA (default 1; after "--" if it is negative) to KEY and print the sum."""
     arguments = {"key": key, "delta": delta, "initial": initial, **ttl_argument(ttl)}
     say(str(_call(target, map_name, "incr", **arguments)))
+
+
+def list_keys(pattern: str, map_name: str | None, *, as_json: bool, target: Target) -> None:
+    """Print the keys of a map that match a pattern, one on each line; exit with 1 if none does."""
+    found = sorted(_call(target, map_name, "scan", match=pattern), key=str)
+    if as_json:
+        say_json(_for_json(found))
+    elif found:
+        say(*map(str, found))
+    if not found:
+        _fail_as_absent(f"no key matches {pattern!r}", target, map_name)
 
 
 def _fail_as_absent(keys: str, target: Target, map_name: str | None) -> None:

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
-from cache.cli.options import Target, json_option, target_options
+from cache.cli.data import list_keys
+from cache.cli.options import Target, json_option, map_option, target_options
 from cache.cli.outcome import NOT_FOUND, fail, say, say_json, warn
 from cache.cli.requests import observe
 from cache.cli.tables import count, duration, local_time, printable, share, size, table
@@ -73,10 +74,20 @@ def maps(*, as_json: bool, target: Target) -> None:
 
 
 @click.command()
+@click.argument("pattern", required=False)
+@map_option
 @json_option
 @target_options
-def keys(*, as_json: bool, target: Target) -> None:
-    """Show the hot and the slow keys of the last seconds."""
+def keys(pattern: str | None, map_name: str | None, *, as_json: bool, target: Target) -> None:
+    """List the keys that match PATTERN, such as 'user:*'; exit with 1 if none does.
+
+    Without PATTERN, show the hot and the slow keys of the last seconds, of all maps.
+    """
+    if pattern is not None:
+        list_keys(pattern, map_name, as_json=as_json, target=target)
+        return
+    if map_name is not None:
+        raise click.UsageError("--map needs a PATTERN; '*' lists all keys of the map")
 
     async def read(observer: Observer) -> NotableKeys:
         await _measure(observer)
@@ -299,11 +310,12 @@ def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> I
 
 
 def _events(found: list[EventReport]) -> Iterator[str]:
-    indent = " " * 21
     for event in found:
+        at = local_time(event["at"])
+        indent = " " * (len(at) + 2)
         is_calm = event["level"] == "note" or (event["level"] == "wait" and event["ended_at"])
         level = "" if is_calm else f"{event['level'].upper()}: "
-        yield f"{local_time(event['at'])}  {level}{event['title']}"
+        yield f"{at}  {level}{event['title']}"
         yield from _wrapped(" ".join([event["because"], *(f"{t}." for t in event["then"])]), indent)
 
 

@@ -27,10 +27,10 @@ def printable(text: str) -> str:
 
 
 def local_time(instant: float | None) -> str:
-    """Return Unix seconds as the local date and time."""
+    """Return Unix seconds as the local date and time, with its zone."""
     if instant is None:
         return ""
-    return datetime.fromtimestamp(min(instant, 2.5e11)).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+    return f"{datetime.fromtimestamp(min(instant, 2.5e11)).astimezone():%Y-%m-%d %H:%M:%S %Z}"
 
 
 def count(value: float | None) -> str:

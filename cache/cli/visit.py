@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 from cache.backends.host import Host
+from cache.cluster.client.gateway import call_method
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.siblings import Siblings
 from cache.errors import ConfigError
@@ -32,7 +33,7 @@ class Visit:
         """Run a method of a map."""
         with self._opened():
             try:
-                return drive(getattr(self._host.map(map_name), method)(**arguments))
+                return drive(call_method(self._host.map(map_name), method, arguments))
             except ConfigError as error:
                 if map_name not in self._host.backend.store.files.settings.backed:
                     raise

@@ -23,7 +23,7 @@ from cache.cluster.calls.router import is_narrowed
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.host_node import HostNode
 from cache.cluster.hosting.facade import WorkerNode
-from cache.cluster.ids import Address
+from cache.cluster.ids import Address, parse_address
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
 from cache.cluster.monitoring.report_types import MetricsReport
@@ -216,7 +216,8 @@ class _Spans:
         if type(request) not in TRACED or not trace.get_current_span().is_recording():
             return None, request
         span, carrier = self._start(request, trace.SpanKind.CLIENT), dict[str, str]()
-        span.set_attribute("server.address", to)
+        host, port = parse_address(to)
+        span.set_attributes({"server.address": host, "server.port": port})
         _W3C.inject(carrier, trace.set_span_in_context(span))
         with suppress(CodecError):  # The connection reports this.
             if len(body := encode_message(request)) < TRACED_BYTES_MAX and carrier:

@@ -5,7 +5,7 @@ FROM python:3.13-slim
 COPY pyproject.toml README.md LICENSE cachegrid_pytest.py /src/
 COPY cache /src/cache
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /src/dist /src
-RUN pip install --no-cache-dir "$(ls /src/dist/*.whl)[cli,dns,uvloop]" flask gunicorn "celery[redis]"
+RUN pip install --no-cache-dir "$(ls /src/dist/*.whl)[dns,uvloop]" flask gunicorn "celery[redis]"
 
 COPY examples/deploy/web.py examples/deploy/tasks.py /app/
 WORKDIR /app

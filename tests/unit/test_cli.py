@@ -7,6 +7,7 @@ import re
 import socket
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any, Self
 from unittest.mock import Mock, patch
@@ -654,9 +655,15 @@ def test_a_peer_cannot_steer_the_terminal(
 
 
 def test_no_command_prints_past_the_escaping() -> None:
-    """The entry point prints one constant, because it cannot rely on click."""
     files = (Path(__file__).parents[2] / "cache/cli").glob("*.py")
 
     printing = {one.name for one in files if re.search(r"echo\(|\bprint\(", one.read_text())}
 
-    assert {"outcome.py", "entry.py"} == printing
+    assert {"outcome.py"} == printing
+
+
+def test_the_command_needs_no_extra_and_the_old_one_is_still_accepted() -> None:
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+
+    assert {"click", "rich"} <= {re.split("[<>=]", one)[0] for one in project["dependencies"]}
+    assert [] == project["optional-dependencies"]["cli"]

@@ -88,7 +88,7 @@ class Gateway:
 
 
 async def call_method(
-    entries: DistributedMap[Any], method: str, arguments: Mapping[str, Any]
+    entries: object, method: str, arguments: Mapping[str, Any]
 ) -> Any:  # Any: as the map's method
     """Call a map method by name. Positional arguments are under the key "positional".
 

@@ -15,7 +15,6 @@ from typing import Final, TypeVar
 
 from cache.cluster.ids import Address
 from cache.cluster.monitoring import views
-from cache.cluster.monitoring.prometheus import exposition
 from cache.cluster.monitoring.report_types import (
     STEP,
     EventReport,
@@ -153,6 +152,8 @@ class Observer:
 
     async def metrics(self) -> str:
         """Return the readings of all members that respond, as text for Prometheus."""
+        from cache.cluster.monitoring.prometheus import exposition  # noqa: PLC0415  (a slow import)
+
         addresses = _addresses((await self.view())["members"], self.seed)
         reports, _ = await self._query_all(addresses, "metrics", MetricsReport)
         return exposition(reports.values())

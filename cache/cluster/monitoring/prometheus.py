@@ -1,64 +1,71 @@
-"""Formats the readings of members for Prometheus. Pure.
-
-Source: Prometheus, Exposition formats, text format 0.0.4.
-"""
+"""Hands the readings of members and of tasks to prometheus_client, which writes the text of `/metrics`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import Final
+from typing import Any, Final
+
+from prometheus_client import CollectorRegistry, Metric, generate_latest
+from prometheus_client.registry import Collector
 
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_MAP, BY_TASK, DURATIONS, Reading, describe
 from cache.cluster.monitoring.report_types import MetricsReport
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+"""Every release of Prometheus reads this version, and our names need no later one."""
 
 
 def exposition(reports: Iterable[MetricsReport]) -> str:
     """Return the text of `/metrics` for the reports that `inspect("metrics")` gives, one of each member."""
-    families: dict[str, list[str]] = {}
+    scrape = _Scrape()
     for report in reports:
-        for reading, lines in _families(report):
-            families.setdefault(reading.prometheus_name, _head(reading)).extend(lines)
-    return "".join(f"{line}\n" for name in sorted(families) for line in families[name])
+        member = {"member": report["name"]}
+        for kind, values in (("counter", report["counters"]), ("gauge", report["gauges"])):
+            for name, value in values.items():
+                scrape.add(describe(name, kind), member, value)
+        for name, figures in report["maps"].items():
+            for field, reading in BY_MAP.items():
+                scrape.add(reading, {**member, "map": name}, figures[field])
+        for name, call, counts, seconds in report["durations"]:
+            labels = {**member, "map": name, "call": call}
+            for bound, count in zip((*BOUNDS, "+Inf"), accumulate(counts), strict=True):
+                scrape.add(DURATIONS, {**labels, "le": str(bound)}, count, "_bucket")
+            scrape.add(DURATIONS, labels, seconds, "_sum")
+            scrape.add(DURATIONS, labels, sum(counts), "_count")
+    return scrape.text()
 
 
-def task_exposition(tasks: Sequence[Mapping[str, object]]) -> str:
+def task_exposition(tasks: Sequence[Mapping[str, Any]]) -> str:  # Any: JSON values
     """Return the text of `/metrics` for the rows of the dashboard's `tasks`."""
-    lines = []
+    scrape = _Scrape()
     for field, reading in BY_TASK.items():
-        name = reading.prometheus_name
-        lines += _head(reading)
-        lines += [f"{name}{{{_label('task', str(task['name']))}}} {task[field]}" for task in tasks]
-    return "".join(f"{line}\n" for line in lines)
+        scrape.family(reading)
+        for task in tasks:
+            scrape.add(reading, {"task": task["name"]}, task[field])
+    return scrape.text()
 
 
-def _head(reading: Reading) -> list[str]:
-    name = reading.prometheus_name
-    return [f"# HELP {name} {reading.meaning}", f"# TYPE {name} {reading.kind}"]
+class _Scrape(Collector):
+    """The samples of one response. They stay out of the application's own registry."""
 
+    def __init__(self) -> None:
+        self._families: dict[str, Metric] = {}
 
-def _families(report: MetricsReport) -> Iterator[tuple[Reading, list[str]]]:
-    member = _label("member", report["name"])
-    for kind, values in (("counter", report["counters"]), ("gauge", report["gauges"])):
-        for name, value in values.items():
-            reading = describe(name, kind)
-            yield reading, [f"{reading.prometheus_name}{{{member}}} {float(value)!r}"]
-    for map_name, figures in report["maps"].items():
-        labels = f"{member},{_label('map', map_name)}"
-        for field, reading in BY_MAP.items():
-            yield reading, [f"{reading.prometheus_name}{{{labels}}} {figures[field]}"]
-    name = DURATIONS.prometheus_name
-    for map_name, call, counts, seconds in report["durations"]:
-        labels = f"{member},{_label('map', map_name)},{_label('call', call)}"
-        buckets = zip((*BOUNDS, "+Inf"), accumulate(counts), strict=True)
-        lines = [f'{name}_bucket{{{labels},le="{bound}"}} {count}' for bound, count in buckets]
-        lines += [f"{name}_sum{{{labels}}} {seconds!r}", f"{name}_count{{{labels}}} {sum(counts)}"]
-        yield DURATIONS, lines
+    def family(self, reading: Reading) -> Metric:
+        if (name := reading.prometheus_name) not in self._families:
+            stem = name.removesuffix("_total") if reading.kind == "counter" else name
+            self._families[name] = Metric(stem, reading.meaning, reading.kind)
+        return self._families[name]
 
+    def add(self, reading: Reading, labels: dict[str, str], value: float, suffix: str = "") -> None:
+        self.family(reading).add_sample(reading.prometheus_name + suffix, labels, value)
 
-def _label(name: str, value: str) -> str:
-    escaped = value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
-    return f'{name}="{escaped}"'
+    def collect(self) -> list[Metric]:
+        return [self._families[name] for name in sorted(self._families)]
+
+    def text(self) -> str:
+        registry = CollectorRegistry()
+        registry.register(self)
+        return generate_latest(registry).decode()

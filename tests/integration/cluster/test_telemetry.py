@@ -101,6 +101,14 @@ async def test_a_write_is_one_trace_from_the_caller_to_the_backup(observed: Obse
         *("b cache/Run", "b cache/Replicate", "a cache/Replicate"),
     ] == observed.path_to("cache/Replicate", "a")
     assert 2 == observed.points("cache.operation.duration")["client"].count
+    (sent,) = [
+        one for one in observed.spans.get_finished_spans() if label(one) == "client cache/Run"
+    ]
+    port = int(observed.nodes[1].address.rpartition(":")[2])
+    assert ("127.0.0.1", port) == (
+        sent.attributes["server.address"],
+        sent.attributes["server.port"],
+    )
 
 
 async def test_an_error_is_marked_without_keys_or_values(observed: Observed) -> None:

@@ -199,3 +199,20 @@ def test_a_node_serves_the_port_of_a_host_until_a_signal(url):
         _, log = node.communicate()
 
     assert (0, False) == (node.returncode, b"WARNING" in log)
+
+
+def test_keys_lists_those_that_match(run, url):
+    with cache.SyncCache(url) as shop:
+        shop.set_many(dict.fromkeys(["user:2", "user:1", "user:\n", b"user:\xff", "tea", 7], 1))
+
+    assert "b'user:\\xff'\nuser:\\n\nuser:1\nuser:2\n" == run("keys", "user:*").stdout
+    assert [7] == json.loads(run("keys", "[0-9]", "--json").stdout)
+    absent, empty = run("keys", "*", "--map", "other"), run("keys", "")
+    assert (1, "", 2) == (absent.returncode, absent.stdout, empty.returncode)
+
+
+@pytest.mark.usefixtures("stopped")
+def test_times_show_their_zone(run, monkeypatch):
+    monkeypatch.setitem(ENVIRONMENT, "TZ", "JST-9")
+
+    assert " JST  The store began" in run("events").stdout

@@ -35,7 +35,7 @@ if child:
 
 async def scrape(address, **headers):
     text = (await fetch(address, "/metrics", **headers)).text
-    lines = re.findall(r'^cache_(\w+)\{member="[^"]*"(?:,map="(\w+)")?\} (.*)$', text, re.MULTILINE)
+    lines = re.findall(r'^cache_(\w+)\{(?:map="(\w+)",)?member="[^"]*"\} (.*)$', text, re.MULTILINE)
     return {f"{name} {of}".strip(): float(value) for name, of, value in lines}
 
 

@@ -295,7 +295,7 @@ async def test_the_command_serves_the_readings_of_tasks_without_a_cluster(tmp_pa
         lines = (await metrics(nobody, work)).splitlines()
 
     for name, value in {"failed": 1, "waiting": 2, "due": 1, "running": 0}.items():
-        assert f'cache_runs_{name}{{task="order"}} {value}' in lines
+        assert f'cache_runs_{name}{{task="order"}} {value}.0' in lines
 
 
 def config_with(**settings: Any) -> ClusterConfig:

@@ -54,11 +54,11 @@ async def test_metrics_have_hits_by_map_and_a_histogram() -> None:
 
         lines = (await fetch(node.http_address, "/metrics")).text.splitlines()
 
-    labels = r'member="a",map="us\"e\\r\ns"'
-    assert f"cache_map_hits_total{{{labels}}} 2" in lines
-    assert f"cache_map_misses_total{{{labels}}} 1" in lines
-    assert f"cache_map_entries{{{labels}}} 3" in lines
-    assert f'cache_call_duration_seconds_bucket{{{labels},call="write",le="+Inf"}} 3' in lines
+    labels = r'map="us\"e\\r\ns",member="a"'
+    assert f"cache_map_hits_total{{{labels}}} 2.0" in lines
+    assert f"cache_map_misses_total{{{labels}}} 1.0" in lines
+    assert f"cache_map_entries{{{labels}}} 3.0" in lines
+    assert f'cache_call_duration_seconds_bucket{{call="write",le="+Inf",{labels}}} 3.0' in lines
     assert 'cache_member_count{member="a"} 1.0' in lines
     typed = [line.split()[2] for line in lines if line.startswith("# TYPE")]
     assert typed == [line.split()[2] for line in lines if line.startswith("# HELP")]

@@ -249,3 +249,11 @@ async def test_the_dashboard_refuses_a_short_token(tmp_path: Path) -> None:
     result = await cache(*app, "dashboard", "--http-token", "short")
 
     assert (2, True) == (result.exit_code, "http_token" in result.stderr)
+
+
+async def test_keys_lists_the_matches_of_all_members(shop) -> None:
+    one, _, app = shop
+    names = sorted(f"user:{number}" for number in range(3000))
+    await one.map("users").set_many(dict.fromkeys(names, 1))
+
+    assert names == (await cache("keys", "user:*", "--map", "users", *app)).stdout.split()
