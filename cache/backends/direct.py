@@ -137,7 +137,7 @@ class DirectBackend:
         self._is_entered = self.is_running = False
         self.peek, self._watchers = self._first_peek, {}
         self.tasks.leave_to_parent()
-        self.tally.take()  # The parent publishes these calls.
+        self.tally.forget()
 
     def _first_peek(self, name: str, key: Key) -> bytes | None:
         if self.is_closed or not self._is_entered:

@@ -1,8 +1,5 @@
 """The command line. `commands.py` lists the commands."""
 
+from cache.cli.entry import main
 
-def main() -> None:
-    """Run the command line, and exit with its code."""
-    from cache.cli.commands import cli
-
-    cli(prog_name="cache")
+__all__ = ["main"]

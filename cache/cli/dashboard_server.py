@@ -28,6 +28,9 @@ from cache.flights import SingleFlight
 SCRAPE_TIMEOUT: Final = 8.0
 """Seconds for each part of `/metrics`. Prometheus gives up after 10 by default."""
 
+WATCH_INTERVAL: Final = 5.0
+"""Seconds between two looks at the cache, so that the history also covers times without an open page."""
+
 
 class VisitedWork:
     """A `WorkSource` whose app runs, but not as a worker, from the first request until `stack` closes."""
@@ -68,7 +71,9 @@ async def serve(
         stack.push_async_callback(members.close)
         work = None if app is None else VisitedWork(app, stack)
         await _require_cluster_or_work(members.observer, work, target)
-        pages = Dashboard(target.name, members.observer, members.review, lambda: work)
+        pages = Dashboard(
+            target.name, members.observer, members.review, lambda: work, is_apart=True
+        )
         port = HttpPort(
             token=token,
             why_unready=lambda: None,
@@ -86,7 +91,13 @@ async def serve(
             for number in (signal.SIGINT, signal.SIGTERM):
                 asyncio.get_running_loop().add_signal_handler(number, stop.set)
         say(f"http://{address}/{fragment}")
-        await stop.wait()
+        while not stop.is_set():
+            with suppress(TimeoutError):
+                async with time_limit(WATCH_INTERVAL):
+                    await stop.wait()
+            with suppress(CacheError):
+                if not stop.is_set():
+                    await members.observer.picture()
 
 
 async def metrics(observer: Observer, work: VisitedWork | None) -> str:
@@ -112,7 +123,7 @@ async def _require_cluster_or_work(
     observer: Observer, work: VisitedWork | None, target: Target
 ) -> None:
     try:
-        await observer.view()
+        await observer.picture()
     except UnavailableError as error:
         if work is not None:
             with suppress(ConfigError):

@@ -36,8 +36,6 @@ MEASURE_TIME: Final = 2.0
 WIDTH: Final = 100
 KEY_LENGTH_MAX: Final = 48
 
-NO_KEYS: Final = "One host tracks no hot or slow keys, because its calls pass no owner."
-
 
 @click.command()
 @json_option
@@ -64,13 +62,13 @@ def members(*, as_json: bool, target: Target) -> None:
 def maps(*, as_json: bool, target: Target) -> None:
     """Show the size, hit rate, traffic and latency of each map, over all members."""
 
-    async def read(observer: Observer) -> list[MapRow]:
+    async def read(observer: Observer) -> tuple[list[MapRow], float | None]:
         await _measure(observer)
         await _warn_of_missing_reports(observer)
-        return await observer.maps()
+        return await observer.maps(), (await observer.overview())["hits"]
 
-    found = _observe(target, read)
-    _print(found if as_json else _maps(found), as_json=as_json)
+    found, hits = _observe(target, read)
+    _print(found if as_json else _maps(found, hits), as_json=as_json)
 
 
 @click.command()
@@ -95,7 +93,7 @@ def keys(pattern: str | None, map_name: str | None, *, as_json: bool, target: Ta
         return await observer.keys()
 
     found, is_one_host = _observe(target, lambda observer: _with_kind(observer, read))
-    _print(found if as_json else [NO_KEYS] if is_one_host else _keys(found), as_json=as_json)
+    _print(found if as_json else _keys(found, is_timed=not is_one_host), as_json=as_json)
 
 
 @click.command()
@@ -259,7 +257,7 @@ def _member_table(overview: Overview) -> Iterator[str]:
     yield from ("* coordinator", "")
 
 
-def _maps(found: list[MapRow]) -> list[str]:
+def _maps(found: list[MapRow], hits: float | None) -> list[str]:
     rows = [
         (
             *(_short(one["name"]), count(one["entries"]), size(one["memory"])),
@@ -271,17 +269,20 @@ def _maps(found: list[MapRow]) -> list[str]:
     ]
     rates = ("reads/s", "writes/s", "evicted/s")
     headings = ("map", "entries", "memory", "limit", "hits", *rates, "p50", "p99")
-    return table(headings, rows, right=range(1, 10)) or ["No map is in use."]
+    lines = table(headings, rows, right=range(1, 10)) or ["No map is in use."]
+    return lines if hits is None else [*lines, f"Hits of the whole cache: {share(hits)}"]
 
 
-def _keys(found: NotableKeys) -> Iterator[str]:
+def _keys(found: NotableKeys, *, is_timed: bool = True) -> Iterator[str]:
     hot = [
         (_short(one["key"]), one["map"], count(one["reads"]), share(one["share"]))
         for one in found["hot"]
     ]
     yield from table(("hot key", "map", "reads/s", "of its map"), hot, right=(2, 3)) or [
-        "No hot key. Reads that a process serves from its own memory do not count."
+        "No hot key."
     ]
+    if not is_timed:
+        return
     yield ""
     slow = [
         (_short(one["key"]), one["map"], duration(one["longest"]), one["call"])
@@ -294,7 +295,8 @@ def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> I
     yield from _state(overview)
     busiest = sorted(all_maps, key=lambda one: -(one["reads"] or 0) - (one["writes"] or 0))
     if store := overview["store"]:
-        yield from (*_host(overview, store), *_maps(busiest))
+        yield from (*_host(overview, store), *_maps(busiest, overview["hits"]), "")
+        yield from _keys(all_keys, is_timed=False)
         return
     rows = [
         (
@@ -306,7 +308,7 @@ def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> I
     ]
     headings = ("member", "state", "calls/s", "p50", "p99", "lag", "memory", "limit")
     yield from (*table(headings, rows, right=range(2, 8)), "")
-    yield from (*_maps(busiest[:5]), "", *_keys(all_keys))
+    yield from (*_maps(busiest[:5], overview["hits"]), "", *_keys(all_keys))
 
 
 def _events(found: list[EventReport]) -> Iterator[str]:

@@ -66,6 +66,8 @@ class Handle(Cache[V]):
         self._unusable = Unusable(name)
         self._hits = self._misses = self._sets = self._deletes = 0
         self._taken = Calls()
+        self._sample = backend.tally.sample
+        self._turns = self._sample.turns
         backend.tally.follow(self)
 
     def __del__(self) -> None:

@@ -26,7 +26,7 @@ from cache.cluster.monitoring.report_types import (
 from cache.errors import ConfigError
 from cache.features.drivers import drive
 from cache.store.files import Files
-from cache.store.header import BORN_AT, LIFETIME
+from cache.store.header import BORN_AT, LIFE, LIFETIME
 from cache.store.operation import Operation, R
 from cache.store.stating import AT, ReadSettings
 from cache.threads import singleton
@@ -190,6 +190,7 @@ class Reports:
                 "queued": total.queued,
                 "outlasts_processes": self._files().header.times[LIFETIME] > 0,
             },
+            "births": [self._files().header.numbers[LIFE]],
             "admit": "all",
             "refusal": None,
             "member_quorum": 1,

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from msgspec.msgpack import decode, encode
 
+from cache.store.hot_keys import Place, Sample, add_samples
 from cache.store.operation import Operation
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ class Tally:
     def __init__(self) -> None:
         self._handles: set[weakref.ref[Counting]] = set()
         self._added: deque[tuple[str, Calls]] = deque()
+        self.sample = Sample()
 
     def follow(self, handle: Counting) -> None:
         """Include a handle's calls while it lives. It must `add` its last ones itself."""
@@ -69,6 +71,11 @@ class Tally:
         """Keep calls for the next `take`."""
         if any(calls):
             self._added.append((name, calls))
+
+    def forget(self) -> None:
+        """Drop all counts. A forked child leaves them to its parent."""
+        self.take()
+        self.sample.take()
 
     def take(self) -> dict[str, Calls]:
         """Return the new calls of each map. Only one thread at a time may do this."""
@@ -85,8 +92,11 @@ class AddCalls(Operation[None], frozen=True):
     """Adds to the counts of maps. Any shard may take them."""
 
     calls: dict[str, Calls]
+    samples: dict[Place, int]
 
     def apply(self, rows: Rows, now: float) -> None:
+        if self.samples:
+            add_samples(rows, now, self.samples)
         for name, calls in self.calls.items():
             earlier = rows.records.get(CALLS, name.encode(), now)
             total = calls.plus(decode(earlier, type=Calls) if earlier else Calls())

@@ -336,10 +336,11 @@ class Store:
         for user in users:
             if not (calls := user.tally.take()) or self.files.life is None:
                 continue
+            samples = user.tally.sample.take()
             with suppress(CacheError):  # A full disk loses the counts, and fails no call.
                 for at in parts("")[:COUNT_SHARDS]:
                     with suppress(BusyError):
-                        self.files.run(AddCalls(at, calls))
+                        self.files.run(AddCalls(at, calls, samples))
                         break
 
     def _leave_parent(self) -> None:

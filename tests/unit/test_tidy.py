@@ -107,6 +107,7 @@ PURE: Final = (
     "cache.cluster.membership.gossip",
     "cache.cluster.membership.suspicion",
     "cache.cluster.membership.swim",
+    "cache.cluster.monitoring.chronicle",
     "cache.cluster.monitoring.histogram",
     "cache.cluster.monitoring.readings",
     "cache.cluster.monitoring.report_types",

@@ -38,7 +38,7 @@ class HostReads:
 
     def forked(self) -> None:
         """Leave the counts so far to the parent."""
-        self.tally.take()
+        self.tally.forget()
 
     def _cells(self) -> Cells | None:
         files, cells = self._opened

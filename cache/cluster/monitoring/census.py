@@ -14,6 +14,7 @@ from cache.features.stores.operations import PENDING, Pending
 from cache.store.addresses import parts
 from cache.store.counts import Calls, calls_in
 from cache.store.eviction import Purge
+from cache.store.hot_keys import Samples, samples_in
 from cache.store.operation import Operation
 from cache.store.policies import HIDDEN
 from cache.store.rows import Rows, Totals
@@ -57,6 +58,7 @@ class Census:
     bytes: int
     pinned: int
     """The bytes that count towards the limit, and those of them that are never evicted."""
+    samples: Samples
 
     @property
     def total(self) -> MapCensus:
@@ -71,6 +73,7 @@ def take_census(run: Run, send: Run) -> Census:
     """Read all shards. The time does not depend on the number of entries. `send` may fail silently."""
     maps: dict[str, MapCensus] = {}
     size = pinned = 0
+    samples = Samples()
     for part in parts(""):
         shard, has_due = run(_CountShard(part))
         if has_due:  # Only writers free expired entries, and there may be none.
@@ -79,7 +82,8 @@ def take_census(run: Run, send: Run) -> Census:
         for name, one in shard.maps.items():
             maps[name] = maps.get(name, MapCensus()).plus(one)
         size, pinned = size + shard.bytes, pinned + shard.pinned
-    return Census(dict(sorted(maps.items())), size, pinned)
+        samples += shard.samples
+    return Census(dict(sorted(maps.items())), size, pinned, samples)
 
 
 class _CountShard(Operation[tuple[Census, bool]], frozen=True):
@@ -100,7 +104,7 @@ class _CountShard(Operation[tuple[Census, bool]], frozen=True):
             if name and HIDDEN not in name
         }
         size, pinned = sum(one.bytes for one in totals.values()), totals.get(None, Totals()).bytes
-        return Census(maps, size, pinned), rows.has_due(now)
+        return Census(maps, size, pinned, samples_in(rows, now)), rows.has_due(now)
 
 
 def _queue(rows: Rows, name: str) -> tuple[int, bool]:

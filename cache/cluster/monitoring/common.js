@@ -1,6 +1,6 @@
 "use strict";
 /* The script that both pages share. port.py puts it before each page's own, which defines:
-   D, the latest answer of each endpoint; S, the state of the page; TERMS and QUESTIONS, its texts;
+   D, the latest answer of each endpoint; S, the state of the page; TERMS, QUESTIONS and SOURCE, its texts;
    EVERY, the seconds between two reads of each endpoint; readMore(), for reads that depend on those;
    ask(), which returns the four answers; and draw(). */
 
@@ -16,6 +16,8 @@ const many = (n, one, more = one + "s") => `${num(n)} ${n === 1 ? one : more}`;
 const three = n => n >= 99.5 ? num(n) : +n.toFixed(n < 9.95 ? 1 : 0);
 const span = s => s == null ? "–" : s <= 0 ? "0 s" : s < .001 ? `${num(s * 1e6)} µs` : s < .9995 ? `${three(s * 1e3)} ms` : s < 9.95 ? `${three(s)} s` : s < 90 ? `${Math.round(s)} s` : s < 5400 ? `${Math.round(s / 60)} min`
   : s < 172800 ? `${Math.round(s / 3600)} h` : `${Math.round(s / 86400)} days`;
+/** A time of day in the browser's zone, which it names. */
+const clock = (t, exact = true) => new Date(t * 1000).toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit", ...exact && { second: "2-digit" }, timeZoneName: "short" });
 const list = a => a.length < 2 ? a.join("") : a.length > 4 ? `${a.slice(0, 3).join(", ")} and ${a.length - 3} more` : `${a.slice(0, -1).join(", ")} and ${a.at(-1)}`;
 
 /* ---- parts of views ------------------------------------------------------ */
@@ -29,8 +31,15 @@ const term = (t, text = t) => h`<dfn tabindex="0" data-tip="${TERMS[t]}">${text}
 const q = (i, level, answer, ...more) => h`<div class="q ${level}"><span role="heading" aria-level="2">${QUESTIONS[i]}</span><strong>${ICON[level]}<span>${answer}</span></strong>${more}</div>`;
 const command = (c, why = "") => h`<button class="copy" data-copy="${c}" data-tip="${why} Click to copy."><code>${c}</code></button>`;
 const unknown = (level, why) => h`${q(0, level, "Not known.", why)}${[1, 2, 3].map(i => q(i, "note", "Not known"))}`;
-/** The answers while the server is silent. `last` is its latest answer, if there was one. */
-const silence = last => unknown("look", h`<p>${last?.seen_by ?? "The server"} has not answered for ${span(S.silent)}. <b>${last ? "What you see below is that old. Open this page at another member." : "Is it running?"}</b></p>`);
+/** Which side is silent, as a title, a detail and a remedy. `source` is what the server asks for this page. */
+const whoIsSilent = source => server.isUp ? [`${source} does not answer.`, `The dashboard runs${server.reason ? `, and reports: ${server.reason}.` : ", and waits for it."}`, "Check that it is running."]
+  : server.isApart ? ["The dashboard has stopped.", "It has ended, or cannot be reached from here. The application does not depend on it.", "Start `cache dashboard` again, and open the link that it prints."]
+  : ["The process that serves this page has stopped.", "It is a part of the application. It has ended, or cannot be reached from here.", "`cache dashboard` shows the application from outside."];
+/** The answers during a silence. `last` is the latest answer, if there was one. */
+function silence(last) {
+  const [title, detail, todo] = whoIsSilent(SOURCE), coded = text => text.split("`").map((part, i) => i % 2 ? h`<code>${part}</code>` : part);
+  return h`${q(0, "look", title, h`<p>${detail} <b>${coded(todo)}</b></p>${last && h`<p>What you see below is ${span(S.silent)} old.</p>`}`)}${[1, 2, 3].map(i => q(i, "note", "Not known"))}`;
+}
 /** Headings that sort a table. A column is [field, text, term]. */
 const headings = (columns, classes) => columns.map(([k, text, tip]) => h`<th class="${classes[k]}" ${S.by === k && new Raw(`aria-sort="${S.up ? "ascending" : "descending"}"`)}><button data-sort="${k}" ${tip && h`data-tip="${TERMS[tip]}"`}>${text}${S.by === k && (S.up ? " ↑" : " ↓")}</button>`);
 const inOrder = (a, b) => (S.up ? 1 : -1) * (S.by === "name" ? a.name.localeCompare(b.name) : a[S.by] - b[S.by]);
@@ -64,31 +73,44 @@ function announce(problem, calmNews, calmTitle, shape) {
 
 /* ---- reading and writing ------------------------------------------------- */
 /** The token arrives in the fragment, which browsers do not send, or by the form. It lasts as long as the tab. */
-const given = location.hash.match(/^#token=(.+)/);
-if (given) { sessionStorage.token = decodeURIComponent(given[1]); history.replaceState(null, "", location.pathname); }
-$("#enter").addEventListener("submit", e => { e.preventDefault(); sessionStorage.token = $("#enter input").value.trim().replace(/[^!-~]/g, "?"); $("#enter input").value = ""; look(); });
+const keepToken = text => { sessionStorage.token = text.trim().replace(/[^!-~]/g, "?"); $("#wrong").hidden = true; };
+function takeToken() {
+  const given = location.hash.match(/^#token=(.+)/);
+  if (given) { keepToken(new URLSearchParams(`t=${given[1].replace(/[+&]/g, encodeURIComponent)}`).get("t")); history.replaceState(null, "", location.pathname); }
+  return given;
+}
+takeToken();
+addEventListener("hashchange", () => takeToken() && look());       // A link that differs only in its fragment loads no page.
+$("#enter").addEventListener("submit", e => { e.preventDefault(); keepToken($("#enter input").value); $("#enter input").value = ""; look(); });
 async function send(what, query, options) {
-  const answer = await fetch(`api/${what}?${new URLSearchParams(query)}`, { ...options, headers: { ...options.headers, ...sessionStorage.token && { Authorization: `Bearer ${sessionStorage.token}` } } });
-  $("main").hidden = answer.status === 401; $("#enter").hidden = answer.status !== 401;
+  const token = sessionStorage.token, answer = await fetch(`api/${what}?${new URLSearchParams(query)}`, { ...options, headers: { ...options.headers, ...token && { Authorization: `Bearer ${token}` } } });
+  if (token === sessionStorage.token) { $("main").hidden = answer.status === 401; $("#enter").hidden = answer.status !== 401; $("#wrong").hidden = !token; }
   return answer;
 }
 async function call(what, { query = {}, body } = {}) {
   const answer = await send(what, query, { signal: AbortSignal.timeout(body ? 10000 : 3000), ...body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) } });
-  if (!answer.ok) throw Object.assign(new Error(body ? (await answer.text()).slice(0, 300) : `${what}: ${answer.status}`), { isRefusal: answer.status < 500 });
+  if (!answer.ok) throw Object.assign(new Error((await answer.text()).trim().slice(0, 300)), { status: answer.status, isRefusal: answer.status < 500 });
   return answer.json();
 }
 let turns = 0, heard = Date.now();
+const server = { isUp: false, isApart: null, reason: null };
+const probe = () => call("server").then(v => Object.assign(server, { isUp: true, isApart: v.is_apart }), () => server.isUp = false);
 async function look() {
   try {
+    if (server.isApart == null) await probe();
     // A view whose endpoint fails keeps what it had; only the first answer must come.
     await Promise.all(Object.keys(EVERY).map((k, i) => turns % EVERY[k] === 0 && call(k).then(v => D[k] = v, e => { if (i === 0) throw e; })));
     await readMore();
     turns++; heard = Date.now(); draw();
-  } catch (error) { console.debug(error); }
+  } catch (error) {
+    console.debug(error);
+    if (error.status === 401) { heard = Date.now(); turns = 0; $("#age").textContent = ""; document.title = "? token"; return; }
+    server.reason = error.status && error.message; await probe();
+  }
   const silent = (Date.now() - heard) / 1000, was = S.silent;
   S.silent = silent > 3.5 ? silent : 0;
   document.body.classList.toggle("old", !!S.silent); $("#age").textContent = S.silent ? "no answer" : "live";
-  if (S.silent) { news("No answer"); document.title = "? no answer"; }
+  if (S.silent) { const [title] = whoIsSilent(SOURCE); news(title); document.title = `? ${title}`; }
   if (S.silent || was) show("#ask", ask());
 }
 addEventListener("load", () => { look(); setInterval(() => document.hidden || look(), 1000); });

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -14,7 +14,7 @@ from cache.asyncio_cleanup import time_limit
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.monitoring.observer import Observer
 from cache.cluster.monitoring.port import Endpoint
-from cache.cluster.monitoring.report_types import EventText, validated
+from cache.cluster.monitoring.report_types import EventText, ViewedMember, validated
 from cache.cluster.monitoring.view_types import Problem
 from cache.cluster.work_link import WorkSource
 from cache.errors import CacheError, ConfigError
@@ -45,11 +45,19 @@ class Dashboard:
         observer: describes the cluster.
         review: reaches the requests to join.
         work: returns the source of durable work, if this process has one.
+        is_apart: whether this process is `cache dashboard`, and not a part of the application.
     """
 
     def __init__(
-        self, name: str, observer: Observer, review: Review, work: Callable[[], WorkSource | None]
+        self,
+        name: str,
+        observer: Observer,
+        review: Review,
+        work: Callable[[], WorkSource | None],
+        *,
+        is_apart: bool = False,
     ) -> None:
+        self._is_apart = is_apart
         self._name = name
         self._observer = observer
         self._review = review
@@ -60,11 +68,16 @@ class Dashboard:
             **{name: partial(self._read_work, name) for name in (*LISTS, "run", "runs")},
             "events": self._events,
             "work": self._summary,
+            "server": self._server,
         }
         self.changes: dict[str, Endpoint] = {
             name: partial(self._change, name)
             for name in ("retry", "cancel", "send", "approve", "reject")
         }
+
+    async def _server(self, _: object) -> dict[str, bool]:
+        """Respond without asking anybody, so that a page can tell which side is silent."""
+        return {"is_apart": self._is_apart}
 
     async def _events(self, _: object) -> list[EventText]:
         events: list[EventText] = [*await self._observer.events(), *self._changes]
@@ -75,6 +88,7 @@ class Dashboard:
             "cluster": self._name,
             "seen_by": None,
             "version": None,
+            "names": {},
             "joins": [],
             "joins_error": None,
         }
@@ -82,6 +96,7 @@ class Dashboard:
             async with time_limit(JOINS_TIMEOUT):
                 view = await self._observer.view()
             head.update(cluster=view["cluster"], seen_by=view["seen_by"], version=view["version"])
+            head["names"] = _names(view["members"])
             if view["admit"] == "ask":
                 head.update(await self._joins())
         try:
@@ -145,3 +160,10 @@ class Dashboard:
             )
         )
         return said
+
+
+def _names(members: list[ViewedMember]) -> dict[str, str]:
+    """Return the names of members by what the name of a worker begins with: an address, or a host."""
+    hosts = Counter(one["host"] for one in members)
+    by_host = {host: one["name"] for one in members if (host := one["host"]) and hosts[host] == 1}
+    return by_host | {one["address"]: one["name"] for one in members}

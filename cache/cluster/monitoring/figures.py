@@ -75,7 +75,7 @@ class Figures:
 
     def look(self, census: Census) -> Measurements:
         """Return the calls of the last seconds."""
-        return self.meter.look(self.store.now(), self.maps(census))
+        return self.meter.look(self.store.now(), self.maps(census), census.samples)
 
     def sample(self) -> StoreSample:
         """Return the calls of the last seconds, and the state of the store."""

@@ -21,14 +21,13 @@ from cache.cluster.monitoring.report_types import (
     TrendStep,
 )
 from cache.codec import encode_key
+from cache.store.hot_keys import SAMPLE_EVERY, Place, Samples
 
 MAPS_MAX: Final = 256
 KEYS_MAX: Final = 256
 """Maps whose calls are timed, and keys that are tracked in one step. Further ones are ignored."""
 
 KEYS_REPORTED: Final = 10
-SAMPLE_EVERY: Final = 31
-"""Every 31st read is sampled for the hot keys. A prime rarely stays in step with a loop over keys."""
 
 SLOW: Final = 0.01
 """A key is slow if a call on it takes at least this many seconds."""
@@ -44,6 +43,8 @@ class _Look:
     at: float
     maps: Mapping[str, MapCounts]
     durations: dict[Kind, list[int]]
+    published: Samples
+    """The samples of reads that the store had."""
     hot: Counter[tuple[str, bytes]] = field(default_factory=Counter)
     slow: dict[tuple[str, bytes], tuple[float, bool]] = field(default_factory=dict)
     """The longest call of each key, and whether it was a read."""
@@ -76,15 +77,19 @@ class Meter:
             self._skipped += len(keys)
         if self._skipped >= SAMPLE_EVERY and self._looks:
             self._skipped %= SAMPLE_EVERY
-            look = self._looks[-1]
             sample = keys[len(keys) - 1 - self._skipped :: -SAMPLE_EVERY]
-            look.hot.update((kind[0], _encoded(key)) for key in sample)
-            if len(look.hot) > KEYS_MAX:
-                look.hot = Counter(dict(look.hot.most_common(KEYS_MAX // 2)))
+            self.add_samples(Counter((kind[0], _encoded(key)) for key in sample))
         if seconds >= SLOW and len(keys) == 1 and self._looks:
             slow, place = self._looks[-1].slow, (kind[0], _encoded(keys[0]))
             if place in slow or len(slow) < KEYS_MAX:
                 slow[place] = max(slow.get(place, (0.0, False)), (seconds, kind[1]))
+
+    def add_samples(self, samples: Mapping[Place, int]) -> None:
+        """Count sampled reads towards the hot keys."""
+        for look in self._looks[-1:]:
+            look.hot.update(samples)
+            if len(look.hot) > KEYS_MAX:
+                look.hot = Counter(dict(look.hot.most_common(KEYS_MAX // 2)))
 
     def durations(self) -> list[tuple[str, str, list[int], float]]:
         """Return the `durations` of a `MetricsReport`."""
@@ -93,9 +98,10 @@ class Meter:
             for kind, counts in sorted(self._durations.items())
         ]
 
-    def look(self, now: float, maps: Mapping[str, MapCounts]) -> Measurements:
+    def look(self, now: float, maps: Mapping[str, MapCounts], published: Samples) -> Measurements:
         """Return the counts since an earlier look, which is up to two steps old."""
-        new = _Look(now, maps, {kind: list(counts) for kind, counts in self._durations.items()})
+        durations = {kind: list(counts) for kind, counts in self._durations.items()}
+        new = _Look(now, maps, durations, published)
         looks = self._looks
         if not looks or abs(new.step - looks[-1].step) > 1:
             looks = (new,)
@@ -105,6 +111,8 @@ class Meter:
             looks = (looks[-1], new)
         self._looks = looks
         hot = sum((look.hot for look in looks), Counter[tuple[str, bytes]]())
+        for (_, place), count in (published - looks[0].published).items():
+            hot[place] += count
         slow = sorted(
             ((call, key) for one in looks for key, call in one.slow.items()), reverse=True
         )

@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 
 from cache.cluster.ids import Address
 from cache.cluster.monitoring import views
+from cache.cluster.monitoring.chronicle import Chronicle
 from cache.cluster.monitoring.report_types import (
     STEP,
     EventReport,
@@ -71,6 +72,7 @@ class Observer:
         """The member that described the cluster last."""
         self._known: list[Address] = []
         """The members of the latest picture."""
+        self._chronicle = Chronicle()
         self._picture = SharedRead(self._query_picture, lambda _: FRESH)
         self._trends = SharedRead(self._query_trends, lambda _: STEP - 1)
 
@@ -92,8 +94,11 @@ class Observer:
         return views.partitions(picture, await self._report(picture.seed, "table", TableReport))
 
     async def events(self) -> list[EventReport]:
-        """Return the events that the oldest member has seen, newest first, with causes and consequences."""
-        return (await self.picture()).events
+        """Return the events that the oldest member has seen, newest first, with causes and consequences.
+
+        They include what earlier members have told this observer, and each loss of all entries that it saw.
+        """
+        return self._chronicle.events(await self.picture())
 
     async def maps(self) -> list[MapRow]:
         """Return the size, hit rate, rates and percentiles of each map."""
@@ -194,14 +199,16 @@ class Observer:
             # It counts as unresponsive, because its history may show a loss.
             del samples[witness[0]]
         self._known = [one["address"] for one in view["members"]]
-        return Picture(
+        picture = Picture(
             view=view,
             seed=seed,
             addresses={member: addresses[member] for member in samples},
             samples=samples,
             unreadable=unreadable | bad_history,
             events=list(chain(*histories.values())),
+            witness=next(iter(histories), None),
         )
+        return self._chronicle.follow(picture)
 
     async def _query_trends(self) -> list[TrendStep]:
         steps, _ = await self._query_all(

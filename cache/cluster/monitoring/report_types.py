@@ -104,6 +104,8 @@ class ViewReport(TypedDict):
     """The live members, oldest first."""
     store: NotRequired[StoreReport]
     """Only a host without `peers` has this. It is then the only member, and has one partition."""
+    births: list[Count]
+    """The ids of the occasions on which partitions began empty. It is empty while there is no table."""
     admit: str
     refusal: str | None
     """Why the member rejects every call."""

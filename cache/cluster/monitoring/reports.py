@@ -119,6 +119,7 @@ class Monitoring:
             self._take_calls()
 
     def _take_calls(self) -> None:
+        self._figures.meter.add_samples(self._backend.tally.sample.take())
         for name, calls in self._backend.tally.take().items():
             if HIDDEN not in name:
                 self._calls[name] = calls.plus(self._calls.get(name, Calls()))
@@ -187,6 +188,7 @@ class Monitoring:
                 }
                 for one in self._inspection.members()
             ],
+            "births": sorted({row.born for row in table.rows if row.born}),
             "admit": config.admit,
             "refusal": self._inspection.refusal(),
             "member_quorum": config.member_quorum or 1,

@@ -81,7 +81,9 @@ class Overview(TypedDict):
     seen_by: str
     version: str
     quiet_since: float | None
-    """The end of the latest death or split, or else the start of the member whose events are shown."""
+    """The end of the latest death, loss or split, or else the start of the member whose events are shown."""
+    hits: float | None
+    """The share of the recent reads of all maps that found a value."""
     problems: list[Problem]
     members: list[MemberRow]
     copies: CopyCounts
@@ -122,7 +124,7 @@ class TrafficSeries(TypedDict):
 
 
 class HotKey(TypedDict):
-    """A key whose owner receives many reads."""
+    """A key that is read often."""
 
     map: str
     key: str

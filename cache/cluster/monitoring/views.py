@@ -75,6 +75,11 @@ class Picture:
     unreadable: Mapping[str, str]
     """The error of each member that responded, but not with a valid report, by id."""
     events: list[EventReport]
+    """The events that one member has seen, newest first."""
+    witness: str | None
+    """The id of that member."""
+    losses: Sequence[EventReport] = ()
+    """The times that the observer found all entries gone, newest first."""
 
 
 def overview(picture: Picture) -> Overview:
@@ -86,6 +91,7 @@ def overview(picture: Picture) -> Overview:
     if repairs and missing < at_first and _can_repair(view):
         left = (view["now"] - repairs[-1]["at"]) * missing / (at_first - missing)
     troubles = [one for one in picture.events if one["level"] != "note" or one["kind"] == "started"]
+    troubles += picture.losses
     outages = list(_outages(picture))
     problems = sorted(_problems(picture, rows, outages), key=lambda one: LEVELS.index(one["level"]))
     return {
@@ -94,6 +100,7 @@ def overview(picture: Picture) -> Overview:
         "seen_by": view["seen_by"],
         "version": view["version"],
         "quiet_since": max((one["ended_at"] or view["now"] for one in troubles), default=None),
+        "hits": hit_rate(picture),
         "problems": problems,
         "members": rows,
         "copies": {
@@ -110,6 +117,16 @@ def overview(picture: Picture) -> Overview:
         "restart": _restart_host(view) if "store" in view else _restart(picture, rows, outages),
         "store": view.get("store"),
     }
+
+
+def hit_rate(picture: Picture) -> float | None:
+    """Return the share of the recent reads of all maps that found a value; None without reads."""
+    hits = reads = 0.0
+    for sample in picture.samples.values():
+        for one in sample["maps"].values() if sample["seconds"] >= SECONDS_MIN else ():
+            hits += one["hits"] / sample["seconds"]
+            reads += (one["hits"] + one["misses"]) / sample["seconds"]
+    return hits / reads if reads else None
 
 
 def members(picture: Picture) -> list[MemberRow]:
@@ -339,6 +356,15 @@ def _halted(picture: Picture) -> dict[str, str]:
 def _problems(picture: Picture, rows: list[MemberRow], outages: list[Problem]) -> Iterator[Problem]:
     view, samples = picture.view, picture.samples.values()
     yield from outages
+    for loss in picture.losses[:1]:
+        if (age := view["now"] - loss["at"]) < RECENT:
+            detail = f"{loss['because']} This was noticed {span(max(1.0, age))} ago."
+            todo = "Expect more load on your database until the cache has filled."
+            yield _problem("act", f"{loss['title']}.", detail, todo)
+    if "store" in view and not view["store"]["processes"]:
+        detail = "No process has the cache open, and its entries wait in the store."
+        todo = "A worker opens it at its first call."
+        yield _problem("note", "The application has stopped.", detail, todo)
     if lost := _lost(picture):
         title = f"{many(len(lost), 'partition')} lost all copies."
         because = next(one["because"] for one in _recent(picture, "lost") if one["partitions"])
@@ -542,7 +568,7 @@ def traffic(trends: Sequence[TrendStep], step: float) -> TrafficSeries:
 
 
 def keys(picture: Picture) -> NotableKeys:
-    """Return the keys whose owners receive most reads, and those with the longest calls."""
+    """Return the keys that are read most, and those with the longest calls."""
     samples = [one for one in picture.samples.values() if one["seconds"] >= SECONDS_MIN]
     rates: dict[tuple[str, bytes], float] = {}
     for sample in samples:
@@ -550,11 +576,7 @@ def keys(picture: Picture) -> NotableKeys:
             rates[name, key] = rates.get((name, key), 0.0) + count / sample["seconds"]
     hot: list[HotKey] = []
     for (name, key), reads in rates.items():
-        total = sum(
-            sum(one["maps"][name]["durations"][0]) / one["seconds"]
-            for one in samples
-            if name in one["maps"]
-        )
+        total = _map_row(name, samples, [])["reads"]
         share = min(1.0, reads / total) if total else None
         hot.append({"map": name, "key": key_text(key), "reads": reads, "share": share})
     slow: dict[tuple[str, bytes], SlowKey] = {}

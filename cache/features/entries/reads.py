@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import compress
 from typing import Any, Final
 
 from cache.codec import is_collection
@@ -43,8 +44,12 @@ class Reads(Handle[V]):
                 self._unusable.count_unreadable(error)
             else:
                 self._hits += 1
+                if next(self._turns):  # An owner samples the reads that reach it.
+                    self._sample.add(self.name, key)
                 return value
         self._misses += 1
+        if next(self._turns):
+            self._sample.add(self.name, key)
         return default
 
     async def get(  # Any: a value of the map
@@ -140,6 +145,9 @@ class Reads(Handle[V]):
                 await is_blocking()
             some = wanted[first : first + SLICE]
             values = self._reader.peek_many(self.name, some)
+            for place in compress(range(len(some)), self._turns):
+                if values[place] is not UNKNOWN:
+                    self._sample.add(self.name, some[place])
             if elsewhere := [key for key, one in zip(some, values, strict=True) if one is UNKNOWN]:
                 fetched = await self._reader.fetch(self.name, elsewhere)
                 if len(fetched) < len(values):

@@ -8,6 +8,7 @@ import logging
 import math
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import permutations
 from typing import Any
@@ -18,12 +19,13 @@ import pytest
 from cache.cluster import ConsistentConfig, LimitsConfig
 from cache.cluster.ids import Address
 from cache.cluster.monitoring import history, views
+from cache.cluster.monitoring.chronicle import Chronicle
 from cache.cluster.monitoring.observer import Observer
 from cache.cluster.monitoring.report_types import STEP, STEPS
 from cache.codec import encode_key
 from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
 from cache.testing import TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of, run_on
+from tests.integration.inside import keys_of, node_of, run_on
 
 pytestmark = pytest.mark.slow
 
@@ -709,3 +711,52 @@ def test_no_repair_is_promised_while_no_member_holds_data(stop: str) -> None:
         ]
 
     run_cluster(scenario, world="simulated", size=2, partition_count=16)
+
+
+@cluster_test("simulated", partition_count=16)
+async def test_a_rolling_restart_keeps_the_history_and_is_no_loss(cluster: TestCluster) -> None:
+    await cluster.member(0).map("users").set_many(dict.fromkeys(range(30), 1))
+
+    async def query(address, what):
+        (index,) = [one.index for one in cluster.members if one.address == address] or [None]
+        if index is None:
+            raise UnavailableError("it has left")
+        return await run_on(cluster, index, partial(node_of(cluster, index).inspect, what))
+
+    observer = Observer(query, lambda: [one.address for one in cluster.members])
+    first = (await observer.events())[-1]
+    for index in range(3):
+        await cluster.remove_member(index)
+        await cluster.restart(index)
+        await cluster.wait_for_convergence()
+        await cluster.sleep(2)
+        events = await observer.events()
+
+    assert (first["at"], first["title"]) == (events[-1]["at"], events[-1]["title"])
+    assert "emptied" not in {one["kind"] for one in events}
+    assert len(events) == len({one["id"] for one in events})
+
+
+@cluster_test("simulated", partition_count=16)
+async def test_a_key_that_its_owner_reads_is_hot(cluster: TestCluster) -> None:
+    users, key = cluster.member(0).map("users"), keys_of(cluster, 0)[0]
+    await look(cluster, "keys")
+    await users.set(key, 1)
+    for number in range(1000):
+        await users.get(key if number % 4 else f"absent{number}")
+    await cluster.sleep(1)
+
+    hottest = (await look(cluster, "keys"))["hot"][0]
+
+    assert (key, pytest.approx(0.75, abs=0.2)) == (hottest["key"], hottest["share"])
+    assert pytest.approx(0.75) == (await look(cluster, "overview"))["hits"]
+
+
+@cluster_test("simulated", size=1, partition_count=4)
+async def test_a_loss_is_taken_back_if_the_earlier_partitions_return(cluster: TestCluster) -> None:
+    """The member that answered in between had begun alone, and has now met the others."""
+    await cluster.member(0).map("users").set("ada", 1)
+    old, chronicle = await look(cluster, "picture"), Chronicle()
+    alone = replace(old, view={**old.view, "births": [1]}, samples={}, witness="another")
+
+    assert [0, 1, 0] == [len(chronicle.follow(one).losses) for one in (old, alone, old)]

@@ -121,11 +121,12 @@ async def test_a_map_with_a_database_shows_its_queue_and_refuses_changes(run, ur
     ("command", "said"),
     [
         ("members", "May a member restart? Yes."),
+        ("members", "No process has the cache open"),
         ("stats", "host.processes"),
         ("ready --for-restart", "ready"),
         ("explain tea", "time left    1.5 h"),
         ("events", "The store began"),
-        ("keys", "no hot or slow keys"),
+        ("keys", "No hot key."),
         ("top", "processes"),
     ],
 )

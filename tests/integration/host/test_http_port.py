@@ -100,10 +100,10 @@ async def test_the_page_shows_a_host_and_warns_of_nothing(url, folder):
         await shop.set_many({f"s:{n}": "x" * 400 for n in range(2000)})
     async with command("--app", "shop", "--directory", str(folder)) as address, browser() as page:
         await page.open(address)
-        await page.shows("#ask", "Yes.", "No process")
+        await page.shows("#ask", "The application has stopped.", "No process")
         async with cache.open(url) as shop:
             await shop.get("s:1")
-            await page.shows("#ask", "1 process")
+            await page.shows("#ask", "Yes.", "1 process")
             await page.shows("#maps", "shop", "2,000")
             await page.submit("#find input", "s:1")
             await page.shows("#found", "s:1", "never expires")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -31,16 +32,18 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.testing import TestCluster, cluster_test
-from tests.integration.browser import browser, needs_chromium
+from tests.integration.browser import Page, browser, needs_chromium
 from tests.integration.http_client import fetch
+from tests.ports import free_port
 
 # Any: JSON values and tasks, in this whole module.
 
 TOKEN = "a-long-token"
 HOSTILE = "<img src=x onerror=alert(1)>"
 FIRST, WHO, COPIES, RESTART = (f"#ask .q:nth-child({number})" for number in range(1, 5))
-OFF_THE_SCREEN = """[...document.querySelectorAll("main button, main td")]
-    .filter(one => one.getBoundingClientRect().right > innerWidth).map(one => one.innerText)"""
+OFF_THE_SCREEN = """[...document.querySelectorAll("main button, main td, main time, main p")]
+    .filter(one => one.getBoundingClientRect().right > innerWidth).map(one => one.innerText)
+    .concat(document.documentElement.scrollWidth > innerWidth ? ["the page"] : [])"""
 DYING_WORKER = """
 import os, sys
 from cache.durable import App, SyncApp
@@ -49,6 +52,15 @@ app = App(sys.argv[1])
 die = app.task(lambda: os._exit(9), name="die")
 SyncApp(app).submit(die).result()
 """
+
+
+async def check_widths(page: Page, name: str) -> None:
+    """Fail if anything lies beside the screen of a laptop or of a phone."""
+    for width in (1280, 390):
+        size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+        await page.call("Emulation.setDeviceMetricsOverride", **size)
+        await page.photograph(f"{name}-{width}")
+        assert [] == await page.evaluate(OFF_THE_SCREEN), f"at {width} px"
 
 
 @needs_chromium
@@ -102,7 +114,7 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
         await page.shows(COPIES, "512 copies on 2 members")
 
         await cluster.kill(0)
-        await page.shows(FIRST, "Not known")
+        await page.shows(FIRST, "The process that serves this page has stopped")
         assert "Yes" not in await page.text("#ask")
 
 
@@ -164,13 +176,16 @@ async def test_the_command_shows_an_application_and_steers_its_runs(tmp_path: Pa
             opened: Any = cache.open(url)
             async with opened:
                 await opened.set(key, 1)
-                await page.shows("#members", opened.node.name)
+                await page.shows("#members", host := opened.node.name)
         assert "token" not in await page.evaluate("location.href")
 
         await page.click("nav a[href='runs.html']")
         await page.shows("#failed", "order", "in charge", "the bank did not answer")
         await page.shows("#run", "order-1", "reserve", "2 attempts")
-        await page.shows("#schedules", "nightly")
+        await page.shows("#run", f"on {host} pid {os.getpid()} ")
+        await page.call("Emulation.setTimezoneOverride", timezoneId="Asia/Tokyo")
+        await page.shows("#schedules", "nightly", "12:00 GMT+9")
+        await page.shows("#failed", "GMT+9")
         await page.photograph("runs")
         overdue = "D.schedules[0].next = D.work.now - 3; JSON.stringify(schedules())"
         assert "<small>now</small>" in await page.evaluate(overdue)
@@ -191,6 +206,74 @@ async def test_the_command_shows_an_application_and_steers_its_runs(tmp_path: Pa
         await page.click("#sure .go")
         await page.shows("#run", "cancelled")
         assert "waiting" == (await runs[2].status()).state
+
+
+@asynccontextmanager
+async def reading(entries: Any, hot: str) -> AsyncIterator[None]:
+    """Read one key far more than others. One read in ten misses."""
+
+    async def read() -> None:
+        while True:
+            for number in range(30):
+                await entries.get_many([number, number + 30, "absent"])
+                for _ in range(7):
+                    await entries.get(hot)
+            await asyncio.wait([asyncio.Future()], timeout=0.02)
+
+    await entries.set_many(dict.fromkeys([hot, *range(60)], 1))
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(read())
+        yield
+        task.cancel()
+
+
+@needs_chromium
+async def test_an_operator_follows_one_host_through_stops_and_a_loss(tmp_path: Path) -> None:
+    folder = tmp_path / "run"
+    url, hot = f"cluster://siblings/shop?directory={folder}", "product:" + "0123456789" * 8
+    arguments = ("--app", "shop", "--directory", str(folder), "--http", f"127.0.0.1:{free_port()}")
+    async with browser() as page, AsyncExitStack() as first:
+        async with cache.open(url) as shop, reading(shop, hot):
+            await page.open(await first.enter_async_context(command(*arguments)))
+            await page.shows("#keys tbody tr", hot)
+            await page.shows("#maps .head", "90 % hits in the whole cache")
+            await page.call("Emulation.setTimezoneOverride", timezoneId="Asia/Tokyo")
+            await page.shows("#log time", "GMT+9")
+            await check_widths(page, "host")
+        await page.shows(FIRST, "The application has stopped")
+
+        shutil.rmtree(folder)
+        await page.shows(FIRST, "The application does not answer", "The dashboard runs")
+        async with cache.open(url):
+            await page.shows(FIRST, "All entries were lost")
+            await page.shows("#log", "All entries were lost", "61 entries")
+            assert 2 == (await page.text("#log")).count("The store began")
+
+            await first.aclose()
+            await page.shows(FIRST, "The dashboard has stopped")
+            async with command(*arguments) as link:
+                await page.shows("#enter", "That token is wrong")
+                await page.open(link)
+                await page.shows(WHO, "1 process")
+                assert "token" not in await page.evaluate("location.href")
+
+
+@needs_chromium
+async def test_an_operator_follows_a_cluster_that_begins_anew() -> None:
+    name, address = "the-first-member-of-the-shop-in-frankfurt", f"127.0.0.1:{free_port()}"
+    config, hot = config_with(name=name, bind=address), "product:" + "0123456789" * 8
+    async with browser() as page, AsyncExitStack() as stack:
+        async with Node(config) as node:
+            await page.open(await stack.enter_async_context(command("--at", address)))
+            async with reading(node.map("the_prices_of_all_products_in_each_region"), hot):
+                await page.shows("#keys tbody tr", hot)
+                await page.shows("#maps .head", "90 % hits in the whole cache")
+                await check_widths(page, "cluster")
+        await page.shows(FIRST, "The application does not answer", "The dashboard runs")
+
+        async with Node(config_with(name="second", bind=address)):
+            await page.shows(FIRST, "All entries were lost")
+            await page.shows("#log", "second started", f"{name} started")
 
 
 def test_the_command_says_when_the_application_does_not_run(tmp_path: Path) -> None:
@@ -239,12 +322,7 @@ async def test_an_operator_finds_runs_and_retries_all_that_failed(tmp_path: Path
         await page.shows("#found", "order-83", "order-64")
         await page.click("#found [data-page=older]")
         await page.shows("#found", "order-63", "order-44")
-        await page.photograph("found")
-        for width in (1280, 390):
-            size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
-            await page.call("Emulation.setDeviceMetricsOverride", **size)
-            assert [] == await page.evaluate(OFF_THE_SCREEN)
-        await page.photograph("narrow")
+        await check_widths(page, "found")
 
         await page.submit("#find input", "boo")
         await page.shows("#found", "book", "running", "in convert · 3 of 10 · pages")
@@ -315,6 +393,9 @@ async def test_a_member_s_page_asks_for_the_token_and_approves_a_join() -> None:
     ):
         await page.open(f"http://{node.http_address}/runs.html")
         await page.shows("#enter", "needs the token")
+        assert "wrong" not in await page.text("#enter")
+        await page.submit("#enter input", "anöther token")
+        await page.shows("#enter", "That token is wrong")
         await page.submit("#enter input", TOKEN)
         await page.shows(FIRST, "No App runs here")
         newcomer = Node(config_with(name="newcomer", peers=(node.address,), **shared))
@@ -347,6 +428,7 @@ async def test_the_page_does_not_deny_a_change_that_may_have_been_applied(
             await fail(order, 1)
             await page.open(f"http://{node.http_address}/runs.html#token={TOKEN}")
             await page.shows("#failed", "order")
+            await page.shows("#run", f"on {node.name} pid {os.getpid()} ")
             await page.click("#failed [data-act=retry]")
 
             await page.click("#sure .go")
@@ -388,6 +470,7 @@ async def test_a_change_needs_the_token_its_own_origin_and_json() -> None:
 async def test_an_odd_request_to_join_does_not_break_the_page_on_work() -> None:
     observer = AsyncMock(endpoints=dict)
     observer.view.return_value = dict.fromkeys(("cluster", "seen_by", "version", "admit"), "ask")
+    observer.view.return_value["members"] = []
     pages = Dashboard("shop", observer, AsyncMock(return_value=[{"name": b"odd"}]), lambda: None)
 
     assert [] == json.loads(json.dumps(await pages.reads["work"]({})))["joins"]

@@ -16,6 +16,7 @@ from cache import open as open_cache
 from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.opened import ClusterCache
+from cache.codec import encode_key
 from cache.errors import OperationTimeoutError, UnavailableError
 from tests.integration.hosts.members import end_members
 from tests.integration.waiting import eventually
@@ -62,6 +63,16 @@ async def test_the_member_of_an_application_is_found_by_its_name_and_has_its_cou
                 return counts["sets"] == 1 and counts["hits"] == counts["misses"] > 0
 
             await eventually(is_counted, within=30, what="the worker's counts")
+
+            async def is_hot() -> bool:
+                await shop.get_many(["coffee"])
+                for _ in range(500):
+                    await shop.get("tea")
+                return [encode_key("tea")] == [
+                    one[1] for one in shop.node.inspect("sample")["hot"][:1]
+                ]
+
+            await eventually(is_hot, within=30, what="the worker's hot key")
             told = [
                 (await cache(*app, *command.split(), "--secret", "a-long-secret")).stdout
                 for command in ("get tea", "ready", "members --json")
