@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 import inspect
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from cache.codec import decode_key, decode_value, encode_value
@@ -21,8 +21,6 @@ from cache.features.entries.operations import Edit
 from cache.features.entries.reads import Reads
 from cache.interface import V
 from cache.keys import Key, Ttl
-from cache.store.addresses import At
-from cache.store.operation import Operation
 from cache.store.rows import Entry, Rows
 
 RESERVED: Final = "cache."
@@ -173,42 +171,24 @@ class Processors:
         return self.functions[name]
 
 
-class GetAll(Operation[tuple[list[Entry | None], float]], frozen=True):
-    """Returns the entries of some keys of one part at one instant, and that instant."""
-
-    places: list[At]
-    writes = False
-
-    def others(self) -> Sequence[At]:
-        return self.places
-
-    def apply(self, rows: Rows, now: float) -> tuple[list[Entry | None], float]:
-        return [rows.get(at, now) for at in self.places], now
-
-
 class Swap(Edit[bool], frozen=True):
-    """Makes changes if all keys still have their versions, and returns whether it did."""
+    """Makes a change if the key still has its version, and returns whether it did."""
 
-    steps: list[tuple[At, int | None, Change | None]]
-
-    def others(self) -> Sequence[At]:
-        return [at for at, _, _ in self.steps]
+    version: int | None
+    change: Change
 
     def apply(self, rows: Rows, now: float) -> bool:
-        held = [rows.get(at, now) for at, _, _ in self.steps]
-        if [entry and entry.version for entry in held] != [version for _, version, _ in self.steps]:
+        at, entry, change = self.at, rows.get(self.at, now), self.change
+        if (entry and entry.version) != self.version:
             return False
-        for entry, (at, _, change) in zip(held, self.steps, strict=True):
-            if change is None:
-                continue
-            if change.value is None:
-                rows.remove(at, now)
-            elif change.is_touch and entry is not None:
-                rows.touch(at, entry, change.expiry, now)
-            else:
-                rows.put(at, change.value, change.expiry, change.tags, now)
-                if entry is not None:
-                    rows.use(at, now)
+        if change.value is None:
+            rows.remove(at, now)
+        elif change.is_touch and entry is not None:
+            rows.touch(at, entry, change.expiry, now)
+        else:
+            rows.put(at, change.value, change.expiry, change.tags, now)
+            if entry is not None:
+                rows.use(at, now)
         return True
 
 
@@ -221,40 +201,24 @@ class Processing(Reads[V]):
         self._processors.register(name, function)
 
     async def execute(self, key: Key, function: str, *arguments: Any) -> Any:
-        return await self._execute_together([key], function, *arguments)
-
-    async def _execute_together(self, keys: Sequence[Key], function: str, *arguments: Any) -> Any:
-        """Run a processor atomically on distinct keys of one part. It gets the others after its arguments."""
         # Any: MessagePack values.
         backend, process = self._backend, self._processors.named(function)
-        packed, places = encode_value(list(arguments)), [self._at(key) for key in keys]
-        if len(places) > 1 and await self._find_database() is not None:
-            raise ConfigError(
-                f"map {self.name!r} has a store, so one atomic call can use only one key"
-            )
+        packed, at = encode_value(list(arguments)), self._at(key)
         deadline, pause = backend.monotonic() + backend.timeout, 0.0
         while True:
-            if len(places) == 1:
-                entry, now = await self._loaded_entry(keys[0])
-                held = [entry]
-            else:
-                held, now = await backend.run(GetAll(places[0], places))
+            held, now = await self._loaded_entry(key)
             ttl = backend.rules(self.name).ttl if self._default_ttl is None else self._default_ttl
-            entries = [
-                MutableEntry(at[1], one, now, default_ttl=ttl)
-                for at, one in zip(places, held, strict=True)
-            ]
+            entry = MutableEntry(at[1], held, now, default_ttl=ttl)
             given: Any = decode_value(packed)
-            result = decode_value(encode_value(process(entries[0], *given, *entries[1:])))
-            changes = [entry.take() for entry in entries]
-            for change in filter(None, changes):
-                backend.check_size(len(change.value or b""))
-            steps = list(zip(places, (one and one.version for one in held), changes, strict=True))
-            if not any(changes) or await self._edit(Swap(places[0], steps)):
+            result = decode_value(encode_value(process(entry, *given)))
+            if (change := entry.take()) is None:
+                return result
+            backend.check_size(len(change.value or b""))
+            if await self._edit(Swap(at, None if held is None else held.version, change)):
                 return result
             if backend.monotonic() > deadline:
                 raise OverloadedError(
-                    f"execute({keys[0]!r}): others kept changing the key while {function!r} ran; make the"
+                    f"execute({key!r}): others kept changing the key while {function!r} ran; make the"
                     " function faster, or use a lock"
                 )
             if pause:

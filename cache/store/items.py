@@ -18,7 +18,7 @@ from cache.store.records import Run
 
 # ruff: noqa: S608  (statements contain only our own constants, and values are bound)
 
-Kind = Literal["hash", "list", "set", "sorted set"]
+Kind = Literal["hash", "list", "set", "sorted set", "stream"]
 
 Span = tuple[bytes, bytes | None]
 """The names from the first up to the second, without that. None stands for no end."""

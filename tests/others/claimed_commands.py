@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +10,6 @@ import pytest
 import redis.asyncio.connection
 import redis.connection
 
-from cache.cluster.resp.commands.scripts import SCRIPTS
 from cache.cluster.resp.commands.table import TABLE
 
 
@@ -22,12 +20,7 @@ def is_claimed(arguments: Sequence[object]) -> bool:
         return True  # Every new connection tries this, and ignores the error.
     if (row := TABLE.get(name)) is None:
         return False
-    if row.subcommands and words[0]:
-        if (row := row.subcommands.get(words.pop(0).lower())) is None:
-            return False
-    if row.name in ("eval", "script|load"):
-        return hashlib.sha1(words[0]).hexdigest().encode() in SCRIPTS
-    return True
+    return not (row.subcommands and words[0]) or words[0].lower() in row.subcommands
 
 
 def guard(kind: Any) -> None:  # Any: a connection class

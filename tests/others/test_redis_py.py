@@ -1,14 +1,14 @@
-"""redis-py's own suite runs against the Redis port of a cluster of three, and against a redis-server."""
+"""redis-py's own suite runs against the Redis port of a host, and against a redis-server."""
 
 from __future__ import annotations
 
-import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Final
 
 import pytest
 
-from cache.testing import TestCluster, run_cluster
+import cache
 from tests.others.suites import Outcomes, run_pytest, source
 from tests.redis_servers import RedisServers
 
@@ -18,25 +18,16 @@ FILES: Final = ("commands", "encoding", "lock", "pipeline", "pubsub", "scripting
 UNCLAIMED: Final = (
     "slowlog",
     "ssubscribe",
-    "test_interrupted_command",  # It sends BRPOP from a thread.
 )
 """Tests of unclaimed commands that fail before the plugin `claimed_commands` can skip them."""
 
-INVENTORIES: Final = (
-    "test_command",
-    "test_command_count",
-    "test_command_list",
-    "test_config_get_multi_params",
-)
-"""Tests that fail on the port, because they demand 100 or more commands, or a setting of hashes."""
+INVENTORIES: Final = ("test_command_list",)
+"""Tests that fail on the port, because they demand over 300 commands."""
 
 RECONFIGURING: Final = ("test_auth", "test_config_set", "test_config_set_multi_params")
 """Tests that fail on the port, because `CONFIG SET` changes no setting."""
 
 TIMED: Final = (
-    # These demand an exact instant, and the port's instants are exact only to one network hop.
-    "test_expiretime",
-    "test_pexpiretime",
     # These read a time to live, and allow two seconds or less to pass.
     "test_extend_lock",
     "test_extend_lock_float",
@@ -74,14 +65,12 @@ def run_suite(address: str | None) -> Outcomes:
     )
 
 
-def run_on_port() -> Outcomes:
-    found = []
-
-    async def scenario(cluster: TestCluster) -> None:
-        found.append(await asyncio.to_thread(run_suite, cluster.member(0).node.resp_address))
-
-    run_cluster(scenario, world="sockets", resp_bind="127.0.0.1:0")
-    return found[0]
+def run_on_port(folder: Path) -> Outcomes:
+    with cache.SyncCache.open(
+        f"cluster://siblings/suite?directory={folder}&resp_bind=127.0.0.1:0"
+    ) as shop:
+        shop.start()
+        return run_suite(shop.cache.node.resp_address)
 
 
 def is_late(name: str, outcomes: Outcomes) -> bool:
@@ -90,22 +79,20 @@ def is_late(name: str, outcomes: Outcomes) -> bool:
 
 
 @pytest.mark.redis
-def test_the_port_passes_the_suite_of_redis_py(redis_servers: RedisServers) -> None:
-    """Tests that need unrelated keys in one atomic step get `CROSSSLOT`."""
+@pytest.mark.timeout(600)
+def test_the_port_passes_the_suite_of_redis_py(redis_servers: RedisServers, tmp_path: Path) -> None:
     source("redis", VERSION)
     with ThreadPoolExecutor() as pool:
         real = pool.submit(run_suite, f"127.0.0.1:{redis_servers.single().port}")
-        ours = run_on_port()
+        ours = run_on_port(tmp_path)
     theirs = real.result()
     known = {name for name in ours.failed if name.endswith(INVENTORIES + RECONFIGURING)}
     unpassed = {*theirs.passed, *ours.failed} - {*ours.passed, *theirs.failed}
     late = {name for name in unpassed if is_late(name, ours)}
     lacking = unpassed - known - late
-    crossing = {name for name in lacking if "must be in one slot" in ours.failed.get(name, "")}
-    print(f"redis-server: {theirs}\nport: {ours} ({len(crossing)} by CROSSSLOT)")  # noqa: T201
+    print(f"redis-server: {theirs}\nport: {ours}")  # noqa: T201
     print(f"timed tests that failed: {sorted(late)}")  # noqa: T201
 
-    assert len(theirs.passed) > 400
+    assert {} == {name: ours.failed.get(name) for name in lacking}
+    assert len(theirs.passed) > 550
     assert len(INVENTORIES + RECONFIGURING) == len(known)
-    assert 5 == len(crossing)
-    assert {} == {name: ours.failed.get(name) for name in lacking - crossing}

@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Callable
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
 from importlib import import_module
+from pathlib import Path
 from threading import Barrier
 
 import pytest
 import redis
 
+import cache
 from cache.testing import TestCluster, run_cluster
+from tests.integration.host.workers import until
 from tests.redis_servers import RedisServers
 
 # The libraries leave their sockets to the garbage collector. `import_module` hides their missing types.
@@ -20,16 +28,16 @@ pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::Depr
 
 
 def use_django(url: str) -> None:
-    cache = import_module("django.core.cache.backends.redis").RedisCache(url, {})
+    shop = import_module("django.core.cache.backends.redis").RedisCache(url, {})
     items = {f"key{number}": [number] for number in range(200)}
-    assert [] == cache.set_many(items, timeout=1000)
-    assert items == cache.get_many(items)
+    assert [] == shop.set_many(items, timeout=1000)
+    assert items == shop.get_many(items)
     assert 0 < redis.Redis.from_url(url).ttl(":1:key7") <= 1000
-    assert [True, False, 3] == [cache.add("n", 1), cache.add("n", 5), cache.incr("n", 2)]
-    assert cache.touch("n", None)
-    cache.delete_many(items)
-    assert {"n": 3} == cache.get_many([*items, "n"])
-    assert cache.clear()
+    assert [True, False, 3] == [shop.add("n", 1), shop.add("n", 5), shop.incr("n", 2)]
+    assert shop.touch("n", None)
+    shop.delete_many(items)
+    assert {"n": 3} == shop.get_many([*items, "n"])
+    assert shop.clear()
 
 
 def use_celery(url: str) -> None:
@@ -77,7 +85,6 @@ def use_limits(url: str) -> None:
     client.expire(client.keys("*sliding*")[0], 1800)  # Half of the 5 hits now count, rounded down.
     sliding = limits.strategies.SlidingWindowCounterRateLimiter(storage)
     assert 3 == sum(sliding.hit(rule, "sliding-window-counter") for _ in range(5))
-    assert 4 == storage.reset()
 
     hits = [storage.lua_acquire_moving_window(["w"], [at, 2, 100, 1]) for at in (1, 2.5, 101, 102)]
     assert [1, 1, None, 1] == hits
@@ -86,15 +93,15 @@ def use_limits(url: str) -> None:
 
 def use_cashews(url: str) -> None:
     async def use() -> None:
-        cache = import_module("cashews").Cache()
-        cache.setup(url, suppress=False)
-        assert await cache.set_lock("lock", "mine", expire=1000)
-        assert [0, 1] == [await cache.unlock("lock", token) for token in ("other", "mine")]
-        assert [1, 2] == [await cache.incr("n", expire=1000) for _ in range(2)]
-        counts = [await cache.slice_incr("w", at - 5, at, 3, 1000) for at in (6, 6, 7, 8, 9, 13)]
+        shop = import_module("cashews").Cache()
+        shop.setup(url, suppress=False)
+        assert await shop.set_lock("lock", "mine", expire=1000)
+        assert [0, 1] == [await shop.unlock("lock", token) for token in ("other", "mine")]
+        assert [1, 2] == [await shop.incr("n", expire=1000) for _ in range(2)]
+        counts = [await shop.slice_incr("w", at - 5, at, 3, 1000) for at in (6, 6, 7, 8, 9, 13)]
         assert [1, 2, 2, 3, 3, 2] == counts
-        assert 0 < min(await cache.get_expire("n"), await cache.get_expire("w"))
-        await cache.close()
+        assert 0 < min(await shop.get_expire("n"), await shop.get_expire("w"))
+        await shop.close()
 
     asyncio.run(use())
 
@@ -113,3 +120,69 @@ def test_a_library_works_through_the_port(
 
     run(redis_servers.single().url)
     run_cluster(scenario, world="sockets", resp_bind="127.0.0.1:0")
+
+
+@contextmanager
+def worker(url: str, *arguments: str) -> Iterator[None]:
+    path = os.pathsep.join([str(Path(__file__).parent / "drivers"), *sys.path])
+    env = {**os.environ, "PYTHONPATH": path, "QUEUE_URL": url, "C_FORCE_ROOT": "1"}
+    with subprocess.Popen([sys.executable, "-m", *arguments], env=env) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+    assert 0 == process.returncode
+
+
+def use_rq(url: str) -> None:
+    rq, client = import_module("rq"), redis.Redis.from_url(url)
+    queue = rq.Queue(connection=client)
+    dropped = queue.enqueue("operator.add", 0, 0)
+    assert (1, False) == (queue.empty(), client.exists(dropped.key))
+    with worker(url, "rq.cli", "worker", "--with-scheduler", "--url", url):
+        first = queue.enqueue("operator.add", 1, 2)
+        second = queue.enqueue("operator.mul", 3, 4, depends_on=first)
+        later = queue.enqueue_in(timedelta(seconds=1), "operator.neg", 5)
+        failing = queue.enqueue("operator.truediv", 1, 0, retry=rq.Retry(1))
+
+        until(lambda: all(job.is_finished for job in (first, second, later)) and failing.is_failed)
+
+        assert 3 == first.latest_result(timeout=1).return_value
+        assert [3, 12, -5] == [job.return_value() for job in (first, second, later)]
+        assert "ZeroDivisionError" in failing.latest_result().exc_string
+        assert [failing.id] == queue.failed_job_registry.get_job_ids()
+        assert 1 == rq.Worker.count(connection=client)
+    assert 0 == rq.Worker.count(connection=client)
+
+
+def use_celery_as_broker(url: str) -> None:
+    celery = import_module("celery")
+    app = celery.Celery(broker=url, backend=url, set_as_current=False)
+    options = ("--concurrency=1", "--without-mingle", "--loglevel=warning")
+    with app, worker(url, "celery", "-A", "celery_app", "worker", *options):
+        assert 3 == app.signature("add", (1, 2)).delay().get(60)
+        assert 7 == (app.signature("add", (1, 2)) | app.signature("add", (4,))).delay().get(60)
+        parts = [app.signature("add", (n, n)) for n in range(5)]
+        assert 20 == celery.chord(parts, app.signature("total"), app=app).delay().get(60)
+        assert 2 == app.signature("add", (1, 1)).apply_async(countdown=0.2, priority=6).get(60)
+        with pytest.raises(TypeError):
+            app.signature("add", (1, "a")).delay().get(60)
+        assert app.control.ping(timeout=60, limit=1)
+
+
+def reset_limits(url: str) -> None:
+    use_limits(url)
+    assert 4 == import_module("limits").storage.storage_from_string(url).reset()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("use", [use_rq, use_celery_as_broker, reset_limits])
+def test_a_library_works_through_the_port_of_a_host(
+    use: Callable[[str], None], tmp_path: Path
+) -> None:
+    with cache.SyncCache.open(
+        f"cluster://siblings/users?directory={tmp_path}&resp_bind=127.0.0.1:0"
+    ) as shop:
+        shop.start()
+        use(f"redis://{shop.cache.node.resp_address}/0")
+        gc.collect()

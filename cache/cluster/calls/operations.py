@@ -10,6 +10,7 @@ import msgspec
 
 from cache import errors
 from cache.cluster.calls.messages import Raised
+from cache.cluster.resp import operations as resp
 from cache.cluster.wire.messages import exact_decoder
 from cache.errors import CacheError, CodecError, IndeterminateError
 from cache.features import all_keys, events, limits, locks, processors
@@ -26,7 +27,7 @@ from cache.upgrades import operations as upgrades
 CallerOperation = (
     (entries.Get | entries.Renew | entries.Touch | entries.Forget | entries.Put | entries.PutIf)
     | (entries.Remove | entries.Increment | entries.Edits | entries.Removals | limits.Hit)
-    | (processors.GetAll | processors.Swap | loads.BeginLoad | loads.BeginOwnLoad | loads.EndLoad)
+    | (processors.Swap | loads.BeginLoad | loads.BeginOwnLoad | loads.EndLoad)
     | (locks.Acquire | locks.RenewLock | locks.Release | locks.IsLocked)
     | (all_keys.Scan | all_keys.Size | all_keys.Clear | all_keys.Invalidate)
     | (eviction.Purge | eviction.Count | events.Follow | events.Unfollow | events.ReadChanges)
@@ -35,6 +36,7 @@ CallerOperation = (
     | (plain.Publish | plain.Subscribe | plain.Unsubscribe | plain.Receive | plain.CountListeners)
     | (stores.Stage | stores.StageInMemory | stores.Adopt | stores.ReadPending | stores.Finish)
     | (stores.Abort | stores.Postpone | stores.CountPending | stores.Take)
+    | (resp.RunCommands | resp.ReadCommands | resp.RemoveCommands)
     | (upgrades.Import | upgrades.QueueLate)
     | CollectionOperation
 )

@@ -18,8 +18,6 @@ from weakref import WeakValueDictionary
 from cache.cluster.near.messages import Progress, Verified
 from cache.cluster.near.settings import NearCache
 from cache.errors import ConfigError
-from cache.features.entries.operations import Edits
-from cache.features.processors import Swap
 from cache.forks import watch
 from cache.local.eviction import POLICIES
 from cache.local.store import Store
@@ -204,12 +202,7 @@ class NearCaches:
         for one in operations:
             if not one.writes or (copies := self._by_name.get(one.at[0])) is None:
                 continue
-            if isinstance(one, Edits):
-                copies.drop(edit.at[1] for edit in one.operations)
-            elif isinstance(one, Swap):
-                copies.drop(at[1] for at, _, _ in one.steps)
-            else:
-                copies.drop(None if one.sweeps else [one.at[1]])
+            copies.drop(None if one.sweeps else [at[1] for at in (one.at, *one.others())])
 
     def total(self, count: str) -> int:
         """Return the sum of one of `COUNTS` over all maps."""

@@ -5,15 +5,18 @@ Wall-clock instants become durations here. `now` is the wall clock of the member
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
-from cache.cluster.resp.numbers import whole_number
-from cache.cluster.resp.processors import NOT_WHOLE
+from cache.cluster.resp.numbers import NOT_WHOLE, double, whole_number
 from cache.cluster.resp.replies import CommandError
 from cache.keys import INT64_MAX, INT64_MIN
 
 SYNTAX: Final = "ERR syntax error"
+
+DATABASES: Final = 16
+"""Number of databases for `SELECT`, the default of Redis."""
 
 UNITS: Final = {b"EX": (1000, False), b"PX": (1, False), b"EXAT": (1000, True), b"PXAT": (1, True)}
 """For each expiry option: milliseconds per unit, and whether the amount is an instant."""
@@ -29,13 +32,6 @@ class SetOptions:
     keep_ttl: bool = False
     ttl: float | None = None
     """Time to live in seconds, possibly negative; None for no expiry."""
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether the command is an unconditional write that needs nothing of the old entry."""
-        return not (self.condition or self.wants_old or self.keep_ttl) and (
-            self.ttl is None or self.ttl > 0
-        )
 
 
 PLAIN: Final = SetOptions()
@@ -176,3 +172,38 @@ def scan_options(words: list[bytes]) -> ScanOptions:
             case _:
                 raise CommandError(SYNTAX)
     return ScanOptions(pattern=pattern, count=count, type=kind)
+
+
+def cursor_of(word: bytes) -> int:
+    """Parse the cursor of a scan, or raise `CommandError`."""
+    if not word.isdigit() or len(word) > 20 or int(word) >> 64:
+        raise CommandError("ERR invalid cursor")
+    return int(word)
+
+
+def database_of(word: bytes) -> int:
+    """Parse the index of a database, or raise `CommandError`."""
+    if not 0 <= (index := integer(word)) < DATABASES:
+        raise CommandError("ERR DB index is out of range")
+    return index
+
+
+def copy_options(words: list[bytes]) -> tuple[int | None, bool]:
+    """Read the options of `COPY`: the other database, and whether it replaces a key."""
+    database, replaces, options = None, False, iter(words)
+    for option in options:
+        if option.upper() == b"REPLACE":
+            replaces = True
+        elif option.upper() == b"DB" and (index := next(options, None)) is not None:
+            database = database_of(index)
+        else:
+            raise CommandError(SYNTAX)
+    return database, replaces
+
+
+def timeout_of(word: bytes) -> float:
+    """Parse the seconds of a blocking command, where 0 means for ever, or raise `CommandError`."""
+    seconds = double(word, "ERR timeout is not a float or out of range")
+    if seconds < 0:
+        raise CommandError("ERR timeout is negative")
+    return seconds or math.inf

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.resp.channels import Channels, Listening
-from cache.cluster.resp.database import WholeDatabase
 from cache.cluster.resp.parser import RequestLimits
 from cache.cluster.resp.replies import RESP2
 from cache.cluster.resp.topics import Topics
 from cache.cluster.resp.transaction import Transaction
 from cache.cluster.transport.backlog import Backlog
+from cache.logs import GuardedLogger
 from cache.metrics import Metrics
 
 if TYPE_CHECKING:
     from cache.cluster.inspection import NodeStats
     from cache.cluster.resp.keyspace import Keyspace
+    from cache.features.maps import SharedMap
 
-DATABASES: Final = 16
-"""Number of databases for `SELECT`, the default of Redis."""
+logger = GuardedLogger(__name__)
 
 MAP_NAME: Final = "resp:{}"
 """Name of the map that holds a database."""
@@ -74,6 +74,8 @@ class Shared:
         self.channels = Channels(topics)
         self.backlog = backlog
         self.clients: dict[int, Client] = {}
+        self.scripts: dict[bytes, bytes] = {}
+        """The scripts by digest, from the one that was used longest ago."""
         self.address = ""
         self.is_closed = False
         limits = config.limits
@@ -88,10 +90,10 @@ class Shared:
             request_bytes_max=limits.resp_query_bytes_max,
             prefix="unauthenticated",
         )
-        self.maps: dict[int, WholeDatabase] = {}
+        self.maps: dict[int, SharedMap[Any]] = {}  # Any: values of all types
         """The maps of the databases that clients have used on this member."""
 
-    def map(self, database: int) -> WholeDatabase:
+    def map(self, database: int) -> SharedMap[Any]:
         """Return the map of a database."""
         found = self.maps.get(database)
         if found is None:
@@ -114,8 +116,6 @@ class Client:
         """Id, unique on this member."""
         self.address = address
         self.push = push
-        self.wall = shared.clock.wall
-        self.value_bytes_max = shared.limits.bulk_bytes_max
         self.charge: Callable[[int], None] = lambda steps: None
         """Counts steps of `Turns` for work that the sizes of a command and its reply do not show."""
         self.channels: dict[bytes, Listening] = {}
@@ -128,7 +128,18 @@ class Client:
         """Returns the bytes of unexecuted commands, and the bytes of unsent replies."""
         self.closing = False
         """Whether the connection closes after the reply."""
+        self.is_leaving = False
+        """Whether the client or the port has ended the connection, so that no pop may wait."""
+        self.is_blocked = False
+        """Whether a blocking command waits between two looks, so that it can be cancelled."""
         self.reset()
+
+    def hang_up(self, reason: str) -> None:
+        """Close the connection without a reply, because the outcome of a write is unknown."""
+        self.closing = True
+        logger.warning(
+            "resp.outcome_unknown client=%s: %s; it was disconnected", self.address, reason
+        )
 
     def reset(self) -> None:
         """Restore the state of a new connection."""
@@ -144,9 +155,9 @@ class Client:
         self.database = database
         self.map = self.shared.map(database)
 
-    def map_of(self, database: int) -> WholeDatabase:
-        """Return the map of a database."""
-        return self.shared.map(database)
+    def slot_of(self, key: bytes) -> int:
+        """Return a number that is equal for the keys that one operation can reach."""
+        return self.shared.keyspace.slot_of(self.map, key)
 
     @property
     def subscription_count(self) -> int:

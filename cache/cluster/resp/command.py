@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from cache.cluster.resp.client import Client
-from cache.cluster.resp.replies import Reply, SetReply, SimpleString
+from cache.cluster.resp.database import Database
+from cache.cluster.resp.replies import CommandError, Reply, SetReply, SimpleString
 
-CommandHandler = Callable[[Client, list[bytes]], Reply | Coroutine[Any, Any, Reply]]
-"""Executes a command, given all its words. It returns a coroutine if the reply needs the cluster."""
+CommandHandler = Callable[[Any, list[bytes]], Reply | Coroutine[Any, Any, Reply]]
+"""Executes a command at the port, given its `Client` and its words. Returns a coroutine if it waits."""
+
+Apply = Callable[[Database, list[bytes]], Reply]
+"""Executes a command on the rows of a transaction."""
+
+FindKeys = Callable[[list[bytes]], list[bytes]]
+
+SHOWN_BYTES_MAX: Final = 128
+"""Bytes of an unknown command that its error repeats, as in Redis."""
 
 NO_KEYS: Final = (0, 0, 0)
 ONE_KEY: Final = (1, 1, 1)
@@ -38,7 +46,9 @@ class RespCommand:
     """The version of Redis that introduced the command."""
 
     handler: CommandHandler | None
-    """None for a container that does nothing without a subcommand."""
+    """None for a command with `apply`, and for a container that needs a subcommand."""
+
+    apply: Apply | None = None
 
     flags: tuple[str, ...] = ()
     keys: tuple[int, int, int] = NO_KEYS
@@ -46,8 +56,15 @@ class RespCommand:
 
     subcommands: Mapping[bytes, RespCommand] = field(default_factory=dict)
 
-    on_owner: bool = False
-    """Whether the handler takes several steps, and must run on the keys' owner to be atomic."""
+    find_keys: FindKeys | None = None
+    """Replaces `keys` if their places depend on the arguments."""
+
+    def keys_of(self, words: list[bytes]) -> list[bytes]:
+        """Return the keys that a call names."""
+        if self.find_keys is not None:
+            return self.find_keys(words)
+        first, last, step = self.keys
+        return words[first : last + 1 or None : step] if first else []
 
     def admits(self, count: int) -> bool:
         """Return whether the command accepts `count` words."""
@@ -105,7 +122,12 @@ class RespCommand:
 
 
 _CATEGORIES: Final = {"readonly": "read", "write": "write"}
-_GROUPS: Final = {"generic": "keyspace", "server": "admin", "transactions": "transaction"}
+_GROUPS: Final = {
+    "generic": "keyspace",
+    "sorted-set": "sortedset",
+    "server": "admin",
+    "transactions": "transaction",
+}
 """The ACL category of each group whose category has another name."""
 
 
@@ -119,7 +141,6 @@ def command(
     group: str,
     keys: tuple[int, int, int] = NO_KEYS,
     subcommands: tuple[RespCommand, ...] = (),
-    on_owner: bool = False,
 ) -> RespCommand:
     """Return a row of the table; modules fix the group with `partial`."""
     return RespCommand(
@@ -131,6 +152,48 @@ def command(
         since=since,
         summary=summary,
         keys=keys,
-        on_owner=on_owner,
         subcommands={one.name.partition("|")[2].encode(): one for one in subcommands},
     )
+
+
+def find(table: Mapping[bytes, RespCommand], words: list[bytes]) -> RespCommand:
+    """Return the row of a call, or raise `CommandError` if it is unknown or has the wrong arity."""
+    row = table.get(words[0].lower())
+    if row is None:
+        raise CommandError(_unknown(words))
+    if row.subcommands and len(words) > 1:
+        found = row.subcommands.get(words[1].lower())
+        if found is None:
+            lines = _help(row, words)
+            return replace(row, handler=lambda client, words: lines)
+        row = found
+    if not row.admits(len(words)):
+        raise CommandError(f"ERR wrong number of arguments for '{row.name}' command")
+    return row
+
+
+def _unknown(words: list[bytes]) -> str:
+    name = _shown(words[0], SHOWN_BYTES_MAX)
+    arguments = ""
+    for word in words[1:]:
+        if len(arguments) >= SHOWN_BYTES_MAX:
+            break
+        arguments += f"'{_shown(word, SHOWN_BYTES_MAX - len(arguments))}' "
+    return f"ERR unknown command '{name}', with args beginning with: {arguments}"
+
+
+def _shown(word: bytes, limit: int) -> str:
+    return word[:limit].decode(errors="replace")
+
+
+def _help(row: RespCommand, words: list[bytes]) -> Reply:
+    """Reply to the subcommand `HELP`, or raise `CommandError` for an unknown subrow."""
+    container = row.name.upper()
+    if words[1].lower() != b"help" or len(words) > 2:
+        unknown = _shown(words[1], SHOWN_BYTES_MAX)
+        raise CommandError(f"ERR unknown subcommand '{unknown}'. Try {container} HELP.")
+    lines = [f"{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
+    for name, one in row.subcommands.items():
+        lines += [name.decode().upper(), f"    {one.summary}"]
+    lines += ["HELP", "    Print this help."]
+    return [SimpleString(line.encode()) for line in lines]

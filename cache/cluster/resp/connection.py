@@ -1,7 +1,8 @@
 """One Redis client's connection: executes its commands in order, and batches the replies.
 
 Local commands run inside `data_received`. A command that has to wait gets a task, which also runs the
-commands behind it. An idle connection has no task. While a client does not read its replies, its commands are
+commands behind it, several at a time if they are on keys. An idle connection has no task.
+While a client does not read its replies, its commands are
 received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds all
 bytes held here. A read whose reply does not fit is executed again when the reply fits.
 A subscriber that falls too far behind is disconnected. `Turns` bounds the parsing and the execution.
@@ -11,13 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Coroutine
 from functools import partial
 from types import CoroutineType
 from typing import Any, Final, cast
 
 from cache.cluster.resp.client import Client, Shared
-from cache.cluster.resp.dispatch import execute, failure, is_read
+from cache.cluster.resp.dispatch import Batch, Doubt, execute, execute_pipeline, failure, is_read
 from cache.cluster.resp.parser import ARGUMENT_OVERHEAD, ProtocolError, RequestParser
 from cache.cluster.resp.replies import ErrorReply, Reply, encode, size_bytes
 from cache.cluster.resp.transaction import Transaction
@@ -50,14 +52,15 @@ STEP_WORDS: Final = 8
 BATCH_BYTES: Final = 64 * 1024
 """Bytes of replies gathered for one write."""
 
+PEEK_SLICES: Final = 4
+"""Slices that are parsed to find one more command for a batch."""
+
 BATCH_DELAY: Final = 0.01
 """Seconds after which finished replies are sent although a later command still waits."""
 
-REPLY_DOES_NOT_FIT: Final = ErrorReply(
-    "TIMEOUT may have been applied: the reply does not fit (limits.send_buffer_bytes_max)"
-)
+REPLY_DOES_NOT_FIT: Final = Doubt("ERR the reply does not fit (limits.send_buffer_bytes_max)")
 
-Waiting = Coroutine[Any, Any, Reply]  # Any: a coroutine's yield and send types
+Waiting = Coroutine[Any, Any, Reply | Batch]  # Any: a coroutine's yield and send types
 
 
 class RespConnection(asyncio.Protocol):
@@ -88,6 +91,11 @@ class RespConnection(asyncio.Protocol):
         self._unparsed = bytearray()
         """Received bytes. The parser gets them in slices, because it cannot be interrupted."""
         self._parser = RequestParser(shared.login_limits)
+        self._ahead: deque[list[bytes] | ProtocolError] = deque()
+        """Parsed commands behind the running one, which a batch may take along."""
+        self._ahead_bytes = 0
+        self._alone_count = 0
+        """Commands that must run one by one, because their batch was refused."""
         self._words: list[bytes] = []
         """The command that is being executed."""
         self._words_bytes = 0
@@ -180,6 +188,7 @@ class RespConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         """Keep the stream open while replies are outstanding."""
         self._at_end = self._has_eof = True
+        self._end_waits()
         return not self._ended and self._is_behind()
 
     def pause_writing(self) -> None:
@@ -193,6 +202,7 @@ class RespConnection(asyncio.Protocol):
     def held_bytes(self) -> tuple[int, int]:
         """Return the bytes of unfinished commands, and the bytes of unsent replies."""
         received = self._parser.waiting_bytes + len(self._unparsed) + self._words_bytes
+        received += self._ahead_bytes
         if (client := self._shared.clients.get(self._number)) is not None:
             received += client.transaction.size_bytes
         return received, self._unsent_bytes() + self._reserved_bytes
@@ -238,12 +248,23 @@ class RespConnection(asyncio.Protocol):
         # The connection and its client refer to each other, so their buffers would wait for the collector.
         self._parser = RequestParser(self._shared.login_limits)
         self._unparsed, self._words, self._replies = bytearray(), [], []
+        self._ahead.clear()
 
     def finish(self) -> None:
         """Close the connection as soon as every received command has its reply."""
         self._at_end = True
+        self._end_waits()
         if not self._ended and not self._is_behind():
             self._finish_batch()
+
+    def _end_waits(self) -> None:
+        """Let no blocking pop take an item for a client that may never read it."""
+        if (client := self._shared.clients.get(self._number)) is not None:
+            client.is_leaving = True
+            if client.is_blocked and self._task is not None:
+                self._task.cancel()
+                self._task, client.closing = None, True
+                self._finish_batch()
 
     def stop_starting_commands(self) -> None:
         """Start no further command, and close the connection after the reply to the running one."""
@@ -274,11 +295,12 @@ class RespConnection(asyncio.Protocol):
     async def _go_on(self, waiting: Waiting | None) -> None:
         """Await a command's reply, and then execute the commands behind it."""
         while waiting is not None:
-            self._words_bytes = sum(map(len, self._words)) + ARGUMENT_OVERHEAD * len(self._words)
+            self._words_bytes = _size_of(self._words)
             if self._words_bytes > SMALL_BYTES:
                 self._regulate()
             try:
-                waiting = self._add(await waiting)
+                reply = await waiting
+                waiting = self._add_batch(reply) if isinstance(reply, Batch) else self._add(reply)
             except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
                 waiting = self._add(failure(error))
             waiting = waiting or self._run()
@@ -310,6 +332,10 @@ class RespConnection(asyncio.Protocol):
             self._counts.commands.value += 1
             self._words = words
             try:
+                if self._alone_count:
+                    self._alone_count -= 1
+                elif (batch := execute_pipeline(client, words, self._peek)) is not None:
+                    return batch
                 reply = execute(client, words)
             except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
                 reply = failure(error)
@@ -323,6 +349,9 @@ class RespConnection(asyncio.Protocol):
         """Return the next command, or None if it is incomplete or the client's turn is over."""
         self._parser.limits = self.client.limits
         while self._turns.admit(self):
+            if self._ahead:
+                self._turns.charge(self, 1)
+                return self._take_ahead()
             if (words := self._parser.next()) is not None:
                 self._turns.charge(self, 1 + len(words) // STEP_WORDS)
                 if self.client.authenticated:
@@ -335,11 +364,40 @@ class RespConnection(asyncio.Protocol):
                 raise ProtocolError("Protocol error: too many bytes before AUTH")
             if not self._unparsed:
                 return None
-            size = self._slice_bytes()
-            self._feed(bytes(self._unparsed[:size]))
-            del self._unparsed[:size]
+            self._feed_slice()
         self._awaits_turn = True
         return None
+
+    def _feed_slice(self) -> None:
+        size = self._slice_bytes()
+        self._feed(bytes(self._unparsed[:size]))
+        del self._unparsed[:size]
+
+    def _peek(self, index: int) -> list[bytes] | None:
+        """Return a command behind the running one, if little has to be parsed for it."""
+        for _ in range(PEEK_SLICES):
+            if index < len(self._ahead):
+                return found if isinstance(found := self._ahead[index], list) else None
+            try:
+                words = self._parser.next()
+            except ProtocolError as error:
+                self._ahead.append(error)
+                return None
+            if words is not None:
+                self._turns.charge(self, 1 + len(words) // STEP_WORDS)
+                self._ahead.append(words)
+                self._ahead_bytes += _size_of(words)
+                return words
+            if not self._unparsed:
+                break
+            self._feed_slice()
+        return None
+
+    def _take_ahead(self) -> list[bytes]:
+        if isinstance(words := self._ahead.popleft(), ProtocolError):
+            raise words
+        self._ahead_bytes -= _size_of(words)
+        return words
 
     def _reject_browser(self) -> None:
         """Close the connection without executing further commands, as Redis does.
@@ -422,8 +480,24 @@ class RespConnection(asyncio.Protocol):
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
+    def _add_batch(self, batch: Batch) -> Waiting | None:
+        """Add the replies to the running command and some behind it. Only the last can be large."""
+        if not batch.replies:
+            self._ahead.appendleft(self._words)
+            self._ahead_bytes += _size_of(self._words)
+            self._words_bytes, self._alone_count = 0, len(self._ahead)
+            return None
+        for reply in batch.replies[:-1]:
+            self._accept(encode(reply, self.client.protocol))
+            self._words = self._take_ahead()
+            self._counts.commands.value += 1
+        return self._add(batch.replies[-1])
+
     def _add(self, reply: Reply) -> Waiting | None:
         """Add a command's reply to the batch, or return the coroutine that repeats the command."""
+        if type(reply) is Doubt and not is_read(self._words):
+            self.client.hang_up(reply.text.partition(" ")[2])
+            return None
         limit = self._limits.resp_output_bytes_max
         if type(reply) is list and (size := size_bytes(reply)) > limit:
             text = f"ERR reply of {size} bytes is over limits.resp_output_bytes_max={limit}"
@@ -438,11 +512,14 @@ class RespConnection(asyncio.Protocol):
             elif not self._backlog.admit(self, len(data)):
                 self._deferred = len(data), asyncio.Event()
                 return self._repeat(self._deferred[1])
-        if isinstance(reply, ErrorReply):
+        self._accept(data)
+        return None
+
+    def _accept(self, data: bytes) -> None:
+        if data.startswith(b"-"):
             self._counts.errors.add()
         self._words, self._words_bytes = [], 0
         self._gather(data)
-        return None
 
     def _gather(self, data: bytes) -> None:
         self._replies.append(data)
@@ -469,3 +546,7 @@ class RespConnection(asyncio.Protocol):
         if self._task is not None and not self._ended:
             self._flush()
             self._late = asyncio.get_running_loop().call_later(BATCH_DELAY, self._flush_late)
+
+
+def _size_of(words: list[bytes]) -> int:
+    return sum(map(len, words)) + ARGUMENT_OVERHEAD * len(words)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
-from dataclasses import replace
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any, Final
 
 from cache.cluster.resp.client import Client
-from cache.cluster.resp.command import RespCommand
+from cache.cluster.resp.command import find
+from cache.cluster.resp.commands.shortcuts import SHORTCUTS
 from cache.cluster.resp.commands.table import TABLE
-from cache.cluster.resp.commands.transactions import enqueue, run_as_transaction
-from cache.cluster.resp.replies import RESP2, CommandError, ErrorReply, Reply, SimpleString
-from cache.cluster.resp.transaction import Transaction
+from cache.cluster.resp.commands.transactions import enqueue, run_alone
+from cache.cluster.resp.replies import RESP2, CommandError, ErrorReply, Reply
+from cache.cluster.resp.running import run_commands
+from cache.cluster.resp.transaction import SlotCommands, Transaction
 from cache.cluster.resp.values import WRONG_TYPE
 from cache.errors import (
     CacheError,
@@ -26,8 +28,25 @@ from cache.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 
-SHOWN_BYTES_MAX: Final = 128
-"""Bytes of an unknown command that its error repeats, as in Redis."""
+PIPELINE_MAX: Final = 256
+PIPELINE_BYTES_MAX: Final = 1 << 20
+"""The bounds of one batch of a pipeline, because other writers wait for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt(ErrorReply):
+    """The error of a command whose outcome is unknown. Only a read gets it as its reply.
+
+    After a write, the connection closes instead. Clients take an error reply to mean "not applied":
+    django-redis, for one, then counts again with `GET` and `SET`.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """The replies to the first commands of a pipeline."""
+
+    replies: list[Reply]
 
 
 def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
@@ -38,7 +57,7 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
     """
     if client.transaction.is_open:
         return _queue(client, words)
-    command = _find(words)
+    command = find(TABLE, words)
     if not client.authenticated and not command.before_login:
         raise CommandError("NOAUTH Authentication required.")
     if client.protocol == RESP2 and client.is_subscribed and not command.while_subscribed:
@@ -47,31 +66,66 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
             "RESET are allowed in this context"
         )
     client.command = command.name
-    if command.on_owner:
-        return run_as_transaction(client, command, words)
-    assert command.handler is not None, "containers need a subcommand by their arity"
-    return command.handler(client, words)
+    if (handler := SHORTCUTS.get(command.name, command.handler)) is None:
+        return run_alone(client, command, words)
+    return handler(client, words)
 
 
-def _find(words: list[bytes]) -> RespCommand:
-    command = TABLE.get(words[0].lower())
-    if command is None:
-        raise CommandError(_unknown(words))
-    if command.subcommands and len(words) > 1:
-        found = command.subcommands.get(words[1].lower())
-        if found is None:
-            lines = _help(command, words)
-            return replace(command, handler=lambda client, words: lines)
-        command = found
-    if not command.admits(len(words)):
-        raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
-    return command
+def execute_pipeline(
+    client: Client, words: list[bytes], peek: Callable[[int], list[bytes] | None]
+) -> Coroutine[Any, Any, Batch] | None:
+    """Execute a command and those behind it in one operation. Return None if there are no such others.
+
+    The batch ends before a command of another slot, so that all commands take effect in their order.
+    `peek` returns the command at an index behind `words`, if it has arrived.
+    """
+    is_plain = client.authenticated and not (client.transaction.is_open or client.is_subscribed)
+    if not is_plain or words[0].lower() == b"get" or peek(0) is None:
+        return None
+    part, slots, size = SlotCommands(), set[int](), 0
+    following: list[bytes] | None = words
+    while following is not None and len(part.commands) < PIPELINE_MAX:
+        keys = _keys_in_batch(following)
+        size += sum(map(len, following))
+        try:
+            slots.update(client.slot_of(key) for key in keys)
+        except CodecError:
+            break
+        if not keys or len(slots) > 1 or size > PIPELINE_BYTES_MAX:
+            break
+        part.keys.update(dict.fromkeys(keys))
+        part.commands.append(following)
+        following = peek(len(part.commands) - 1)
+    return _run_batch(client, part) if len(part.commands) > 1 else None
+
+
+def _keys_in_batch(words: list[bytes]) -> list[bytes]:
+    """Return the keys of a command, or none if it must run alone."""
+    row = TABLE.get(words[0].lower())
+    if row is None or row.apply is None or not row.admits(len(words)):
+        return []
+    is_alone = "blocking" in row.flags or row.group == "scripting" or row.name == "copy"
+    return [] if is_alone else row.keys_of(words)
+
+
+async def _run_batch(client: Client, part: SlotCommands) -> Batch:
+    try:
+        return Batch(await run_commands(client, part, is_pipeline=True) or [])
+    except IndeterminateError as error:
+        if all(map(is_read, part.commands)):
+            return Batch([failure(error)])
+        client.hang_up(str(error))
+    except CacheError:
+        pass  # Nothing was applied. Each command gets its own reply when it runs alone.
+    except Exception as error:  # noqa: BLE001  (the root of a batch)
+        client.hang_up(failure(error).text)
+    return Batch([])
 
 
 def _queue(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
     """Handle a command after `MULTI`. A rejected command makes `EXEC` discard the transaction."""
     try:
-        command = _find(words)
+        command = find(TABLE, words)
         if command.name not in ("discard", "exec", "multi", "quit", "reset", "watch"):
             return enqueue(client, command, words)
     except Exception:
@@ -88,38 +142,8 @@ def is_read(words: list[bytes]) -> bool:
     return command is not None and "readonly" in command.flags
 
 
-def _unknown(words: list[bytes]) -> str:
-    name = _shown(words[0], SHOWN_BYTES_MAX)
-    arguments = ""
-    for word in words[1:]:
-        if len(arguments) >= SHOWN_BYTES_MAX:
-            break
-        arguments += f"'{_shown(word, SHOWN_BYTES_MAX - len(arguments))}' "
-    return f"ERR unknown command '{name}', with args beginning with: {arguments}"
-
-
-def _shown(word: bytes, limit: int) -> str:
-    return word[:limit].decode(errors="replace")
-
-
-def _help(command: RespCommand, words: list[bytes]) -> Reply:
-    """Reply to the subcommand `HELP`, or raise `CommandError` for an unknown subcommand."""
-    container = command.name.upper()
-    if words[1].lower() != b"help" or len(words) > 2:
-        unknown = _shown(words[1], SHOWN_BYTES_MAX)
-        raise CommandError(f"ERR unknown subcommand '{unknown}'. Try {container} HELP.")
-    lines = [f"{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
-    for name, one in command.subcommands.items():
-        lines += [name.decode().upper(), f"    {one.summary}"]
-    lines += ["HELP", "    Print this help."]
-    return [SimpleString(line.encode()) for line in lines]
-
-
 def failure(error: Exception) -> ErrorReply:
-    """Return the reply that reports `error` to a client.
-
-    `CLUSTERDOWN` and `TRYAGAIN` mean that nothing was changed, `TIMEOUT` that the outcome is unknown.
-    """
+    """Return the reply that reports `error`. Only a `Doubt` can have changed anything."""
     match error:
         case CommandError():
             return ErrorReply(str(error))
@@ -130,11 +154,11 @@ def failure(error: Exception) -> ErrorReply:
         case RejectedError():
             return ErrorReply(f"TRYAGAIN not applied: {error}")
         case IndeterminateError():
-            return ErrorReply(f"TIMEOUT may have been applied: {error}")
+            return Doubt(f"TRYAGAIN {error}")
         case CodecError():
             return ErrorReply(f"ERR not applied: {error}")
         case CacheError():
             return ErrorReply(f"ERR {error}")
         case _:
             logger.error("resp.command_failed", exc_info=error)
-            return ErrorReply("ERR internal error, may have been applied; see the member's log")
+            return Doubt("ERR internal error; see the member's log")

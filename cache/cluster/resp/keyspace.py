@@ -6,12 +6,10 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from cache.cluster.resp.database import WholeDatabase
-from cache.entries import ABSENT, UNKNOWN
+from cache.cluster.resp.values import to_key
 from cache.features.all_keys import BATCH_MAX, Scan
 from cache.features.drivers import is_blocking
-from cache.keys import Key
-from cache.store.addresses import IN_SHARD
+from cache.store.addresses import IN_SHARD, At
 from cache.store.schema import MAP_SHIFT, PROBE_BITS
 
 if TYPE_CHECKING:
@@ -42,17 +40,38 @@ class Keyspace:
     ) -> None:
         self.processors = maps.processors
         self._map_of = map_of
-        self._backend = maps.backend
+        self.backend = maps.backend
         self.memory_bytes_max = memory_bytes_max
         self.is_replicated = is_replicated
 
-    def database(self, name: str) -> WholeDatabase:
-        """Return the database in a map."""
-        return _Database(self._map_of(name))
+    def database(self, name: str) -> SharedMap[Any]:  # Any: in this class, values of all types
+        """Return the map of a database."""
+        return self._map_of(name)
+
+    def at(self, of: SharedMap[Any], key: bytes) -> At:
+        """Return the address of a client's key, or raise `CodecError` if it is too long."""
+        return of._at(to_key(key))
+
+    def slot_of(self, of: SharedMap[Any], key: bytes) -> int:
+        """Return a number that is equal for the keys that one operation can reach. A store allows one."""
+        at = self.at(of, key)
+        return self.backend.part_of(at) if of._database is None else at[2]
+
+    async def has_store(self, of: SharedMap[Any]) -> bool:
+        """Return whether a map has a store."""
+        return await of._find_database() is not None
+
+    def default_ttl(self, of: SharedMap[Any]) -> float | None:
+        """Return the time to live of a key that gets none, or None for that of the map's policy."""
+        return of._default_ttl
+
+    def read_counts(self, of: SharedMap[Any]) -> tuple[int, int]:
+        """Return the hits and the misses of the port's clients."""
+        return of._hits, of._misses
 
     async def page(self, name: str, cursor: int, count: int) -> tuple[int, list[bytes]]:
         """Return the next cursor of a map, and at least `count` encoded keys unless there are no more."""
-        backend, found = self._backend, list[bytes]()
+        backend, found = self.backend, list[bytes]()
         parts = backend.parts(name)
         while cursor < len(parts) * PLACES:
             if len(found) >= count:
@@ -67,30 +86,8 @@ class Keyspace:
         return 0, found
 
     def _place_of(self, name: str, key: bytes) -> int:
-        return (self._backend.locate(name, key)[2] & IN_SHARD) << PROBE_BITS
+        return (self.backend.locate(name, key)[2] & IN_SHARD) << PROBE_BITS
 
     def random_cursor(self, name: str, rng: Random) -> int:
         """Return any cursor of a map."""
-        return rng.randrange(len(self._backend.parts(name)) * PLACES)
-
-
-class _Database:
-    """A map as a `WholeDatabase`."""
-
-    def __init__(self, of: SharedMap[Any]) -> None:  # Any: values of all types
-        self.name = of.name
-        self._map = of
-        self.get, self.get_many, self.exists, self.ttl = of.get, of.get_many, of.exists, of.ttl
-        self.set, self.set_many, self.delete_many = of.set, of.set_many, of.delete_many
-        self.scan, self.size, self.clear = of.scan, of.size, of.clear
-        self.execute, self._execute_together = of.execute, of._execute_together
-
-    def read_counts(self) -> tuple[int, int]:
-        return self._map._hits, self._map._misses
-
-    def read_here(self, key: Key, missing: object) -> object:
-        value = self._map.read_here(key, ABSENT)
-        return missing if value is UNKNOWN else value
-
-    def slot_of(self, key: Key) -> int:
-        return self._map._backend.part_of(self._map._at(key))
+        return rng.randrange(len(self.backend.parts(name)) * PLACES)

@@ -6,12 +6,18 @@ narrower; fractions rounded to the same 64 bits give the same digits.
 
 from __future__ import annotations
 
+import math
 import re
 from decimal import Decimal, localcontext
 from fractions import Fraction
 from typing import Final
 
+from cache.cluster.resp.replies import CommandError
 from cache.keys import INT64_MAX, INT64_MIN
+
+NOT_WHOLE: Final = "ERR value is not an integer or out of range"
+NOT_FLOAT: Final = "ERR value is not a valid float"
+NOT_FINITE: Final = "ERR increment would produce NaN or Infinity"
 
 MANTISSA_BITS: Final = 64
 DECIMALS: Final = 17
@@ -52,6 +58,33 @@ def is_infinite(text: bytes) -> bool:
 def add_floats(one: Fraction, other: Fraction) -> Fraction:
     """Return the sum, rounded to 80 bits."""
     return _rounded(one + other)
+
+
+def sum_of_integers(one: int, other: int) -> int:
+    """Return the sum, or raise `CommandError` if it exceeds 64 bits."""
+    if not INT64_MIN <= one + other <= INT64_MAX:
+        raise CommandError("ERR increment or decrement would overflow")
+    return one + other
+
+
+def sum_of_floats(held: bytes, delta: bytes, not_float: str = NOT_FLOAT) -> bytes:
+    """Return the text of a sum. Raise `CommandError`, with `not_float` if `held` is no number."""
+    if is_infinite(delta):
+        raise CommandError(NOT_FINITE)
+    number, added = float_number(held), float_number(delta)
+    if number is None or added is None:
+        raise CommandError(NOT_FLOAT if added is None else not_float)
+    total = float_text(add_floats(number, added))
+    if len(total) > FLOAT_BYTES_MAX:
+        raise CommandError(NOT_FINITE)
+    return total
+
+
+def double(text: bytes, error: str = NOT_FLOAT) -> float:
+    """Parse a 64-bit float, which may be infinite, or raise `CommandError`."""
+    if is_infinite(text) or (_FLOAT.fullmatch(text) and math.isfinite(float(text))):
+        return float(text)
+    raise CommandError(error)
 
 
 def float_text(number: Fraction) -> bytes:

@@ -1,13 +1,14 @@
 """Encodes replies: as RESP2 by default, as RESP3 for clients that sent `HELLO 3`.
 
-A handler returns plain Python: `bytes` are a bulk string, None a null, `int` a number, `list` an array, and
-`dict` a map (RESP2: an array of pairs). This module defines the other reply types.
+A handler returns plain Python: `bytes` are a bulk string, None a null, `int` and `float` numbers, `list`
+an array, and `dict` a map (RESP2: an array of pairs). This module defines the other reply types.
 
 Source: https://redis.io/docs/latest/develop/reference/protocol-spec/.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -59,9 +60,27 @@ class NullArray:
     """The null that replaces an array. RESP2 distinguishes it from the null of a string."""
 
 
+@dataclass(frozen=True, slots=True)
+class ByProtocol:
+    """A reply whose shape depends on the protocol."""
+
+    two: Reply
+    three: Reply
+
+
+@dataclass(frozen=True, slots=True)
+class Encoded:
+    """A reply that an operation has encoded."""
+
+    data: bytes
+
+
 Reply = (
     bytes
     | int
+    | float
+    | ByProtocol
+    | Encoded
     | None
     | list["Reply"]
     | dict[bytes, "Reply"]
@@ -90,6 +109,8 @@ def encode(reply: Reply, protocol: int) -> bytes:
     """Return the bytes of a reply."""
     if type(reply) is bytes:
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if type(reply) is Encoded:
+        return reply.data
     if reply is None:
         return _NULL[protocol]
     parts: list[bytes] = []
@@ -102,10 +123,37 @@ def size_bytes(reply: Reply) -> int:
     match reply:
         case bytes() | SimpleString(text=bytes()) | Verbatim(text=bytes()):
             return 16 + len(reply if isinstance(reply, bytes) else reply.text)
-        case list():
-            return 16 + sum(size_bytes(item) for item in reply)
+        case list(items) | SetReply(items):
+            return 16 + sum(map(size_bytes, items))
+        case dict():
+            return 16 + sum(16 + len(key) + size_bytes(item) for key, item in reply.items())
+        case ByProtocol(two):
+            return size_bytes(two)
+        case Encoded(data):
+            return len(data)
         case _:
             return 16
+
+
+def with_pairs(pairs: Iterable[tuple[bytes, Reply]]) -> Reply:
+    """Return an array of pairs, which is flat in RESP2."""
+    nested: list[list[Reply]] = [list(pair) for pair in pairs]
+    return ByProtocol([one for pair in nested for one in pair], [*nested])
+
+
+def in_resp2(reply: Reply) -> Reply:
+    """Return a command's reply without the types of RESP3, as a script sees it."""
+    match reply:
+        case list(items) | SetReply(items):
+            return [in_resp2(item) for item in items]
+        case dict():
+            return [in_resp2(one) for pair in reply.items() for one in pair]
+        case float():
+            return b"%.17g" % reply
+        case ByProtocol(two):
+            return in_resp2(two)
+        case _:
+            return None if isinstance(reply, NullArray) else reply
 
 
 def _append(parts: list[bytes], reply: Reply, protocol: int) -> None:  # noqa: PLR0912  (one case a type)
@@ -118,6 +166,14 @@ def _append(parts: list[bytes], reply: Reply, protocol: int) -> None:  # noqa: P
             parts.append(_NULL[RESP3] if protocol == RESP3 else b"*-1\r\n")
         case int():
             parts.append(b":%d\r\n" % reply)
+        case float():
+            parts.append(
+                b",%.17g\r\n" % reply if protocol == RESP3 else encode(in_resp2(reply), RESP2)
+            )
+        case Encoded(data):
+            parts.append(data)
+        case ByProtocol(two, three):
+            _append(parts, three if protocol == RESP3 else two, protocol)
         case list():
             parts.append(b"*%d\r\n" % len(reply))
             for item in reply:

@@ -10,7 +10,7 @@ import itertools
 from typing import Final
 
 from cache.cluster.ids import Address
-from cache.cluster.resp.atomic import RESP_PROCESSORS
+from cache.cluster.resp import stored
 from cache.cluster.resp.client import Shared
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
@@ -35,7 +35,7 @@ class RespServer:
     """Listens for Redis clients, and owns their connections."""
 
     def __init__(self, shared: Shared) -> None:
-        shared.keyspace.processors.functions.update(RESP_PROCESSORS)
+        shared.keyspace.processors.functions[stored.RUN] = stored.run
         self._shared = shared
         self._scope = Scope("resp")
         self._connections: dict[RespConnection, None] = {}

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from cache.cluster.resp.replies import ErrorReply
+
 
 @dataclass(slots=True)
 class SlotCommands:
@@ -22,10 +24,10 @@ class Transaction:
     is_open: bool = False
     is_rejected: bool = False
     """Whether `WATCH` or a queued command failed, so that `EXEC` runs nothing."""
-    watched: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
+    watched: dict[tuple[int, bytes], int] = field(default_factory=dict)
     """Versions, by database and key."""
-    commands: list[tuple[list[bytes], list[int]]] = field(default_factory=list)
-    """The words of each command, and the slot of each of its keys."""
+    commands: list[tuple[list[bytes] | ErrorReply, list[int]]] = field(default_factory=list)
+    """The words or the error of each command, and the slot of each piece into which it was split."""
     parts: dict[int, SlotCommands] = field(default_factory=dict)
     has_writes: bool = False
     indivisible: str = ""

@@ -9,12 +9,11 @@ from __future__ import annotations
 from typing import Final
 
 from cache.cluster.resp.replies import CommandError
+from cache.codec import RAW, decode_key, decode_value, encode_key
+from cache.errors import CodecError
 from cache.msgpack_extensions import without_numpy
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
-STRING: Final = b"string"
-OBJECT: Final = b"object"
-NO_TYPE: Final = b"none"
 
 
 def to_key(raw: bytes) -> str | bytes:
@@ -65,6 +64,27 @@ def text_of(value: object) -> bytes:
     return text
 
 
-def type_of(value: object) -> bytes:
-    """Return the reply of `TYPE` for a stored value."""
-    return OBJECT if as_text(value) is None else STRING
+def to_item(raw: bytes) -> bytes:
+    """Return a client's member, or a value in a collection, as the handles of Python store bytes."""
+    return RAW + raw
+
+
+def from_item(stored: bytes) -> bytes:
+    """Return a member or a value as clients see it. One without a text form keeps its encoding."""
+    if stored[:1] == RAW:
+        return stored[1:]
+    try:
+        text = as_text(decode_value(stored))
+    except CodecError:
+        text = None
+    return stored if text is None else text
+
+
+def to_field(raw: bytes) -> bytes:
+    """Return a client's field of a hash as it is stored. A field is named as a key is."""
+    return encode_key(to_key(raw))
+
+
+def from_field(stored: bytes) -> bytes:
+    """Return a field as clients see it."""
+    return text_of(decode_key(stored))

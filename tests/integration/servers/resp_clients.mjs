@@ -38,7 +38,7 @@ async function overIoredis() {
   for await (const page of other.scanStream({ match: "k?*", count: 7 })) found.push(...page);
   assert.deepEqual(found.sort(), names.slice().sort());
   await assert.rejects(one.incr("k"), /value is not an integer/);
-  await assert.rejects(one.lpush("list", 1), /unknown command 'lpush'/);
+  await assert.rejects(one.pfadd("list", 1), /unknown command 'pfadd'/);
   for (const client of [one, other]) await client.quit();
   process.exitCode = 0;
 }

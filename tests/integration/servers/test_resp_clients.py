@@ -92,8 +92,8 @@ def use(one: Any, other: Any) -> None:  # Any: clients of redis-py, which has no
         assert pipe.execute()[1::2] == [f"{number}" for number in range(500)]
     with pytest.raises(redis.ResponseError, match="value is not an integer"):
         one.incr("user:1")
-    with pytest.raises(redis.ResponseError, match="unknown command 'LPUSH'"):
-        one.lpush("list", 1)
+    with pytest.raises(redis.ResponseError, match="unknown command 'PFADD'"):
+        one.pfadd("list", 1)
 
 
 def look_around(one: Any) -> None:  # Any: as above

@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.resp.dispatch import failure
+from cache.cluster.resp.dispatch import Doubt, failure
 from cache.cluster.resp.replies import CommandError, ErrorReply
 from cache.errors import (
     BatchError,
@@ -213,21 +213,21 @@ async def test_without_the_member_quorum_nothing_is_done_and_clients_are_told(
         (NotOwnerError("x"), "TRYAGAIN not applied: x"),
         (OverloadedError("x"), "TRYAGAIN not applied: x"),
         (UnavailableError("x"), "TRYAGAIN not applied: x"),
-        (OperationTimeoutError("x"), "TIMEOUT may have been applied: x"),
-        (ConnectionLostError("x"), "TIMEOUT may have been applied: x"),
-        (BatchError("x"), "TIMEOUT may have been applied: x"),
+        (OperationTimeoutError("x"), Doubt("TRYAGAIN x")),
+        (ConnectionLostError("x"), Doubt("TRYAGAIN x")),
+        (BatchError("x"), Doubt("TRYAGAIN x")),
         (CodecError("x"), "ERR not applied: x"),
         (CacheError("x"), "ERR x"),
         (
             WrongTypeError("x"),
             "WRONGTYPE Operation against a key holding the wrong kind of value",
         ),
-        (KeyError("x"), "ERR internal error, may have been applied; see the member's log"),
+        (KeyError("x"), Doubt("ERR internal error; see the member's log")),
     ],
 )
-def test_errors_say_what_was_applied(error: Exception, text: str) -> None:
+def test_errors_say_what_was_applied(error: Exception, text: str | Doubt) -> None:
     """The table of docs/resp.md."""
-    assert failure(error) == ErrorReply(text)
+    assert failure(error) == (ErrorReply(text) if isinstance(text, str) else text)
 
 
 @pytest.mark.processes

@@ -6,21 +6,23 @@ import asyncio
 from typing import Any, Literal
 from unittest.mock import patch
 
+import hiredis
 import pytest
 
 from cache.adapters.info import parse_info
 from cache.cluster import LimitsConfig, NearCache, StoreConfig
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.commands.transactions import KEYS_MAX
-from cache.cluster.resp.dispatch import execute, failure
-from cache.cluster.resp.replies import OK, CommandError, NullArray
+from cache.cluster.resp.dispatch import Doubt, execute, failure
+from cache.cluster.resp.operations import RunCommands
+from cache.cluster.resp.replies import CommandError, ErrorReply, encode
 from cache.cluster.resp.server import RespServer
 from cache.errors import CacheError
-from cache.features.processors import Swap
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.integration.inside import forbid_tunnels, node_of, run_on
 
-HIT = "EVALSHA 628bd136a573a06b346879695681af12ccef300f 1 {t}hits 1000 1"
+OK = b"OK"
+HIT = "EVAL return(redis.call('incr',KEYS[1])) 1 {t}hits"
 TRANSFER = "MULTI; DECR {t}a; INCR {t}b; EXEC"
 
 
@@ -47,7 +49,11 @@ class Session:
                 reply = await reply if asyncio.iscoroutine(reply) else reply
             except (CommandError, CacheError) as error:
                 reply = failure(error)
-        return reply
+        if isinstance(reply, Doubt):
+            return reply
+        reader = hiredis.Reader(replyError=ErrorReply)
+        reader.feed(encode(reply, 2))
+        return reader.gets()
 
 
 async def roles(cluster: TestCluster) -> tuple[int, int, int]:
@@ -84,7 +90,7 @@ def test_transactions_are_atomic_and_take_effect_once_through_a_crash(seed: int)
             while len(stored) < rounds:
                 value = int(await session.ask("WATCH {t}hits; GET {t}hits")) + 1
                 reply = await session.ask(f"MULTI; SET {{t}}c 1; SET {{t}}hits {value}; EXEC")
-                assert reply in ([OK, OK], NullArray())
+                assert reply in ([OK, OK], None)
                 stored += [value] if reply == [OK, OK] else []
             return stored
 
@@ -114,10 +120,10 @@ async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
     await session.ask("WATCH {t}a")
     forbid_tunnels(cluster)
 
-    def cut_and_apply(swap: Swap, *arguments: Any, apply: Any = Swap.apply) -> bool:
-        if len(swap.steps) == 2:
+    def cut_and_apply(run: RunCommands, *arguments: Any, apply: Any = RunCommands.apply) -> Any:
+        if len(run.commands) == 2:
             cluster.cut(owner, third)
-        return apply(swap, *arguments)
+        return apply(run, *arguments)
 
     async def is_copied() -> bool:
         return backup in await cluster.copies("resp:0", "{t}b")
@@ -128,7 +134,7 @@ async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
         await cluster.kill(owner)
         cluster.heal()
 
-    with patch.object(Swap, "apply", cut_and_apply):
+    with patch.object(RunCommands, "apply", cut_and_apply):
         replies, _ = await asyncio.gather(session.ask(TRANSFER), overtake())
 
     assert [-1, 1] == replies
@@ -173,12 +179,12 @@ async def test_a_transaction_that_cannot_be_atomic_changes_nothing(cluster: Test
         "SELECT 1; WATCH a; SELECT 0; MULTI; SET a 1; EXEC": "one database",
         "MULTI; SET a 1; FLUSHDB; EXEC": "EXECABORT",
         "MULTI; SET a 1; COPY a {a}b DB 0; EXEC": "EXECABORT",
-        "MULTI; SET a 1; EVAL return 0; EXEC": "EXECABORT",
         f"MULTI; SET a 1; MGET{' a' * KEYS_MAX}; EXEC": "EXECABORT",
         f"WATCH a{' a' * KEYS_MAX}; MULTI; SET a 1; EXEC": "EXECABORT",
         "MULTI; SETRANGE a 3000 x; COPY a {a}b; EXEC": "value_bytes_max",
         "MULTI; SETRANGE a 2000 x; MGET a a a; EXEC": "value_bytes_max",
-        "EVAL return 0": "no Lua",
+        "EVAL redis.call('set','b',1) 1 a": "CROSSSLOT",
+        "BLPOP a b 1": "CROSSSLOT",
         "CONFIG SET appendonly yes": "cannot change",
     }.items():
         assert error in (await session.ask(lines)).text
@@ -208,22 +214,22 @@ async def test_info_counts_hits_misses_and_evictions(cluster: TestCluster) -> No
     session = Session(cluster, 0)
     for key in range(8):
         await session.ask(f"SELECT {key % 2}; SET {key} 1; GET {key}; MGET {key} absent")
-    before = (await session.ask("INFO stats")).text
+    before = await session.ask("INFO stats")
     for key in range(40):
         await session.ask(f"SET {key} {'x' * 50_000}")
-    after = (await session.ask("INFO stats")).text
+    after = await session.ask("INFO stats")
 
     assert b"keyspace_hits:16\r\nkeyspace_misses:8\r\n" in before
     assert 0 == parse_info(before.decode()).evicted < parse_info(after.decode()).evicted
 
 
 @cluster_test("simulated", size=1, limits=LimitsConfig(value_bytes_max=4096))
-async def test_a_batch_that_fails_in_one_partition_says_that_it_may_be_applied(
+async def test_a_batch_that_fails_in_one_partition_has_an_unknown_outcome(
     cluster: TestCluster,
 ) -> None:
     reply = await Session(cluster, 0).ask(f"MULTI; SET a 1; SET b {'x' * 3000}; GET b; EXEC")
 
-    assert reply.text.startswith("TIMEOUT may have been applied")
+    assert isinstance(reply, Doubt)
 
 
 @cluster_test("simulated", size=3, partition_count=8)
@@ -251,16 +257,11 @@ def test_a_database_with_a_store_accepts_transactions_on_one_key() -> None:
         assert "has a store" in (await session.ask(TRANSFER)).text
         assert [1, 2] == await session.ask("MULTI; INCR a; INCR a; EXEC")
         assert 2 == await store.load("a")
+        assert [OK, 2] == [await session.ask(line) for line in ("MSET b 1 c 2", "DEL a b")]
+        assert {"c": b"2"} == store.rows
+        assert "no collection" in (await session.ask("LPUSH list a")).text
 
     run_cluster(scenario, size=1, partition_count=8, stores={"resp:0": StoreConfig(store=store)})
-
-
-@cluster_test("simulated", size=1, partition_count=8)
-async def test_django_redis_increments_only_a_present_key(cluster: TestCluster) -> None:
-    session, script = Session(cluster, 0), "EVALSHA f4a7da3e5d8ea3b46642af08427151cae0190400 1 n 2"
-
-    assert await session.ask(script) is None
-    assert 3 == await session.ask(f"SET n 1; {script}")
 
 
 @pytest.mark.sim
@@ -326,14 +327,14 @@ def test_a_delete_removes_a_row_that_is_not_in_memory(
 async def test_a_change_of_one_watched_key_aborts_the_transaction(cluster: TestCluster) -> None:
     reply = await Session(cluster, 0).ask(f"WATCH {{t}}a {{t}}b; SET {{t}}b 1; {TRANSFER}")
 
-    assert NullArray() == reply
+    assert reply is None
 
 
 @cluster_test("simulated", size=1)
 async def test_a_second_watch_of_a_key_does_not_hide_its_change(cluster: TestCluster) -> None:
     reply = await Session(cluster, 0).ask(f"WATCH {{t}}a; SET {{t}}a 1; WATCH {{t}}a; {TRANSFER}")
 
-    assert NullArray() == reply
+    assert reply is None
 
 
 @cluster_test("simulated", size=1)
@@ -345,9 +346,9 @@ async def test_a_transaction_that_only_reads_may_watch_several_partitions(
     for lines, reply in {
         "WATCH a b; MULTI; EXEC": [],
         "WATCH a b; MULTI; MGET a b; GET c; ECHO d; EXEC": [[b"1", b"2"], b"3", b"d"],
-        "WATCH a b; SET b 2; MULTI; EXEC": NullArray(),
-        "WATCH a b; SET b 2; MULTI; GET a; EXEC": NullArray(),
-        "WATCH a b; DEL a; MULTI; GET a; EXEC": NullArray(),
+        "WATCH a b; SET b 2; MULTI; EXEC": None,
+        "WATCH a b; SET b 2; MULTI; GET a; EXEC": None,
+        "WATCH a b; DEL a; MULTI; GET a; EXEC": None,
     }.items():
         assert reply == await session.ask(lines), lines
 
@@ -371,7 +372,7 @@ async def test_a_read_never_sees_a_write_that_follows_the_change_of_a_watched_ke
 
     reply, _ = await asyncio.gather(reader.ask("EXEC"), overtake())
 
-    assert NullArray() == reply
+    assert reply is None
 
 
 @cluster_test("simulated", size=1)
@@ -382,12 +383,3 @@ async def test_a_set_in_a_transaction_removes_the_tags(cluster: TestCluster) -> 
     await Session(cluster, 0).ask("MULTI; MSET a 2; EXEC")
 
     assert 0 == await run_on(cluster, 0, lambda: shared.invalidate_tags("old"))
-
-
-@cluster_test("simulated", size=1)
-async def test_only_the_holder_extends_a_lock(cluster: TestCluster) -> None:
-    session = Session(cluster, 0)
-    extend = "EVALSHA f335028e570b0f7f958d558097d9857b8dd9b09b 1 lock {} 1000 0"
-    await session.ask("SET lock ada EX 100")
-
-    assert [0, 1] == [await session.ask(extend.format(token)) for token in ("bob", "ada")]

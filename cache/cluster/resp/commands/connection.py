@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from cache.cluster.resp.arguments import SYNTAX, integer
-from cache.cluster.resp.client import DATABASES, Client
+from cache.cluster.resp.arguments import SYNTAX, database_of
+from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import WHILE_SUBSCRIBED, command
 from cache.cluster.resp.numbers import whole_number
 from cache.cluster.resp.replies import OK, RESP2, RESP3, CommandError, Reply, SimpleString, Verbatim
@@ -59,10 +59,7 @@ def reset(client: Client, words: list[bytes]) -> Reply:
 
 def select(client: Client, words: list[bytes]) -> Reply:
     """SELECT index."""
-    index = integer(words[1])
-    if not 0 <= index < DATABASES:
-        raise CommandError("ERR DB index is out of range")
-    client.select(index)
+    client.select(database_of(words[1]))
     return OK
 
 

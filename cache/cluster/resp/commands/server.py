@@ -7,7 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from cache.cluster.resp.client import DATABASES, Client
+from cache.cluster.resp.arguments import DATABASES
+from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import command
 from cache.cluster.resp.commands.connection import REDIS_VERSION
 from cache.cluster.resp.patterns import matcher
@@ -63,7 +64,7 @@ async def _clients(client: Client) -> Fields:
     return {
         "connected_clients": len(clients),
         "maxclients": client.shared.config.limits.resp_clients_max,
-        "blocked_clients": 0,
+        "blocked_clients": sum(one.is_blocked for one in clients),
         "pubsub_clients": sum(one.is_subscribed for one in clients),
     }
 
@@ -80,7 +81,7 @@ async def _memory(client: Client) -> Fields:
 
 async def _stats(client: Client) -> Fields:
     counts, subscribers = client.shared.counts, TopicCounts({}, {})
-    reads = [one.read_counts() for one in client.shared.maps.values()]
+    reads = [client.shared.keyspace.read_counts(one) for one in client.shared.maps.values()]
     with suppress(RejectedError):  # Operators need the other fields when the cluster is down.
         subscribers = await client.shared.channels.counts()
     return {
@@ -140,6 +141,7 @@ def _settings(client: Client) -> dict[bytes, bytes]:
         b"client-query-buffer-limit": b"%d" % limits.resp_query_bytes_max,
         b"cluster-enabled": b"no",
         b"databases": b"%d" % DATABASES,
+        b"hash-max-listpack-entries": b"0",  # No hash is packed.
         b"maxclients": b"%d" % limits.resp_clients_max,
         b"maxmemory": b"%d" % memory,
         b"maxmemory-policy": b"allkeys-lru",

@@ -15,9 +15,9 @@ from cache.cluster.resp.commands import (
     pubsub,
     scripts,
     server,
-    strings,
     transactions,
 )
+from cache.cluster.resp.data import table as data
 from cache.cluster.resp.patterns import matcher
 from cache.cluster.resp.replies import CommandError, Reply
 
@@ -95,7 +95,7 @@ TABLE: Final[Mapping[bytes, RespCommand]] = {
             *scripts.COMMANDS,
             *transactions.COMMANDS,
             *server.COMMANDS,
-            *strings.COMMANDS,
+            *data.COMMANDS,
         ),
         key=lambda row: row.name,
     )

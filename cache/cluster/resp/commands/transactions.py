@@ -1,4 +1,4 @@
-"""`MULTI`, `EXEC` and `WATCH`: collects commands, and runs them as a processor (see `atomic.py`).
+"""`MULTI`, `EXEC` and `WATCH`: collects commands, and runs those of a slot in one operation.
 
 A hash tag chooses a key's slot, and one host has only one.
 A transaction on one slot is atomic. Clients wrap plain batches in `MULTI`, so a transaction may span
@@ -14,23 +14,23 @@ from collections.abc import Coroutine, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from cache.cluster.resp.atomic import ONE_DATABASE, RUN, unpack
 from cache.cluster.resp.client import Client
 from cache.cluster.resp.command import ALL_KEYS, CommandHandler, RespCommand, command
 from cache.cluster.resp.commands import connection, pubsub, scripts, server
-from cache.cluster.resp.commands.strings import process
+from cache.cluster.resp.data.keys import ONE_DATABASE
 from cache.cluster.resp.parser import ARGUMENT_OVERHEAD
 from cache.cluster.resp.replies import (
     OK,
     CommandError,
+    Encoded,
     ErrorReply,
     NullArray,
     Reply,
     SimpleString,
     size_bytes,
 )
+from cache.cluster.resp.running import run_commands, run_for_each, run_parts
 from cache.cluster.resp.transaction import SlotCommands, Transaction
-from cache.cluster.resp.values import to_key
 from cache.errors import CacheError, IndeterminateError
 
 KEYS_MAX: Final = 4096
@@ -39,8 +39,8 @@ KEYS_MAX: Final = 4096
 WORDS_MAX: Final = 250_000
 """Words of all commands of a transaction."""
 
-CONCURRENT_MAX: Final = 64
-"""Parts of a batch that run at the same time."""
+DIVISIBLE: Final = ("del", "exists", "mget", "mset", "touch", "unlink")
+"""Commands that may name keys of several slots."""
 
 QUEUED: Final = SimpleString(b"QUEUED")
 
@@ -90,8 +90,9 @@ async def watch(client: Client, words: list[bytes]) -> Reply:
     try:
         _count(client, transaction, words)
         _check_key_count(client, len(transaction.watched) + len(words) - 1)
-        for raw in words[1:]:
-            version = await process(client, raw, "cache.resp.version")
+        versions = await run_for_each(client, b"step.version", words[1:])
+        for raw, version in zip(words[1:], versions, strict=True):
+            assert isinstance(version, int), "the step returns a number"
             transaction.watched.setdefault((client.database, raw), version)
     except Exception:
         client.transaction = Transaction(is_rejected=True)
@@ -106,13 +107,21 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
         CommandError: the command cannot be in a transaction, or the transaction is too large.
     """
     if not client.transaction.is_rejected:
-        if not _keys_of(row, words) and words[0].lower() not in _WITHOUT_KEYS:
+        if row.apply is None and words[0].lower() not in _WITHOUT_KEYS:
             raise CommandError(
                 f"ERR '{row.name}' cannot be in a transaction; send it outside MULTI"
             )
         if _names_database(row, words):
             raise CommandError(ONE_DATABASE)
-        _add(client, client.transaction, row, words)
+        _count(client, client.transaction, words)
+        try:
+            words = scripts.with_script(client, row, words)
+        except CommandError as error:  # As in Redis, the other commands run.
+            client.transaction.commands.append((ErrorReply(str(error)), []))
+            return QUEUED
+        client.transaction.size_bytes += len(words[1]) if row.group == "scripting" else 0
+        for slot in _add(client, client.transaction, row, words):
+            _check_key_count(client, client.transaction.parts[slot].key_count)
     return QUEUED
 
 
@@ -130,15 +139,15 @@ async def exec_(client: Client, words: list[bytes]) -> Reply:
     return NullArray() if replies is None else replies
 
 
-async def run_as_transaction(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
-    """Run a script or a command such as `RENAME` as a transaction of its own."""
+async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+    """Run one command on rows, as a transaction of its own."""
     transaction = Transaction()
-    _add(client, transaction, row, words)
-    is_distant_copy = row.name == "copy" and len(transaction.parts) > 1
-    if is_distant_copy or _names_database(row, words) or not transaction.parts:
-        assert row.handler is not None, "only containers have no handler"
-        return await _finish(row.handler(client, words))
-    replies = await _run(client, transaction)
+    _add(client, transaction, row, scripts.with_script(client, row, words))
+    _check_slots(transaction)
+    if len(transaction.parts) > 1:
+        return (await _assemble(client, transaction, await _run_batch(client, transaction)))[0]
+    (part,) = transaction.parts.values()
+    replies = await run_commands(client, part)
     assert replies is not None, "no key is watched"
     return replies[0]
 
@@ -150,37 +159,30 @@ def _names_database(row: RespCommand, words: list[bytes]) -> bool:
     return row.name == "copy" and b"DB" in map(bytes.upper, words[3:])
 
 
-def _keys_of(row: RespCommand, words: list[bytes]) -> list[bytes]:
-    if "movablekeys" in row.flags:
-        return scripts.keys_of(words)
-    first, last, step = row.keys
-    return words[first : last + 1 or None : step] if first else []
-
-
-def _add(client: Client, transaction: Transaction, row: RespCommand, words: list[bytes]) -> None:
-    """Add a command to a transaction. Split one with any number of keys, such as `MSET`, by slot."""
-    _count(client, transaction, words)
-    _, last, step = row.keys
-    raws = _keys_of(row, words)
-    if last < 0 and (len(words) - 1) % step:
-        raws, last = raws[:1], 1  # One run reports the missing value.
-    slots = [client.map.slot_of(to_key(raw)) for raw in raws]
-    shares: dict[int, list[bytes]] = {}
+def _add(
+    client: Client, transaction: Transaction, row: RespCommand, words: list[bytes]
+) -> list[int]:
+    """Add a command to a transaction, and return its slots. `MSET` and the like may be split by key."""
+    raws, step = row.keys_of(words), row.keys[2]
+    if row.apply is not None and (not raws or (row.name == "mset" and len(words) % 2 == 0)):
+        raws = raws[:1] or [b""]  # It has to run somewhere, if only to report its error.
+    slots = [client.slot_of(raw) for raw in raws]
+    is_spread = len(set(slots)) > 1
+    is_split = is_spread and row.name in DIVISIBLE
     for at, (raw, slot) in enumerate(zip(raws, slots, strict=True)):
         part = transaction.parts.setdefault(slot, SlotCommands())
         part.keys[raw] = None
         part.key_count += 1
-        _check_key_count(client, part.key_count)
-        if slot not in shares:
-            shares[slot] = words[:1] if last < 0 else words
-            part.commands.append(shares[slot])
-        if last < 0:
-            shares[slot] += words[1 + at * step : 1 + (at + 1) * step]
-    transaction.commands.append((words, slots))
+        if is_split:
+            part.commands.append([words[0], *words[1 + at * step : 1 + (at + 1) * step]])
+        elif at == 0:
+            part.commands.append(words)
+    transaction.commands.append((words, slots if is_split else slots[:1]))
     transaction.has_writes |= bool(raws) and "readonly" not in row.flags
-    if raws and not _is_repeatable(row, words):
+    if raws and not is_split and (is_spread or not _is_repeatable(row, words)):
         transaction.indivisible = row.name.upper()
-        transaction.needs_hash_tag |= len(shares) > 1 and row.name != "copy"
+        transaction.needs_hash_tag |= is_spread and row.name != "copy"
+    return slots
 
 
 def _is_repeatable(row: RespCommand, words: list[bytes]) -> bool:
@@ -215,75 +217,41 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
             raise CommandError(
                 "ERR not applied: a transaction has one database; SELECT before WATCH"
             )
-        slot = client.map.slot_of(to_key(raw))
+        slot = client.slot_of(raw)
         parts.setdefault(slot, SlotCommands()).keys[raw] = None
         if transaction.has_writes:
             transaction.indivisible, transaction.needs_hash_tag = "WATCH", True
-    if len(parts) > 1 and transaction.indivisible:
+    if len(parts) > 1 and await client.shared.keyspace.has_store(client.map):
+        raise CommandError(
+            "ERR not applied: this database has a store; use one key per transaction"
+        )
+    _check_slots(transaction)
+    client.charge(len(transaction.commands))
+    watched = {raw: version for (_, raw), version in transaction.watched.items()}
+    if len(parts) == 1:
+        ((slot, part),) = parts.items()
+        if (replies := await run_commands(client, part, watched)) is None:
+            return None
+        return await _assemble(client, transaction, {slot: iter(replies)})
+    results = await _run_batch(client, transaction)
+    # A key that is unchanged after the reads was unchanged during them. Writes would need a lock.
+    if await run_for_each(client, b"step.version", list(watched)) != list(watched.values()):
+        return None
+    return await _assemble(client, transaction, results)
+
+
+def _check_slots(transaction: Transaction) -> None:
+    if len(transaction.parts) > 1 and transaction.indivisible:
         other_remedy = "" if transaction.needs_hash_tag else ", or use a pipeline without MULTI"
         raise CommandError(
             f"CROSSSLOT not applied: with {transaction.indivisible}, all keys must be in one slot; "
             "give them one hash tag, as in {user1}:a and {user1}:b" + other_remedy
         )
-    if (
-        client.map.name in client.shared.config.stores
-        and sum(len(p.keys) for p in parts.values()) > 1
-    ):
-        raise CommandError(
-            "ERR not applied: this database has a store; use one key per transaction"
-        )
-    client.charge(len(transaction.commands))
-    watched = [[raw, version] for (_, raw), version in transaction.watched.items()]
-    if len(parts) == 1:
-        ((slot, part),) = parts.items()
-        if (replies := await _run_part(client, part, watched)) is None:
-            return None
-        return await _assemble(client, transaction, {slot: iter(replies)})
-    results = await _run_batch(client, transaction)
-    # A key that is unchanged after the reads was unchanged during them. Writes would need a lock.
-    for raw, version in watched:
-        if version != await process(client, raw, "cache.resp.version"):
-            return None
-    return await _assemble(client, transaction, results)
-
-
-async def _run_part(
-    client: Client, part: SlotCommands, watched: list[list[bytes]]
-) -> list[Reply] | None:
-    limits = client.shared.config.limits
-    context = [client.wall(), limits.value_bytes_max, limits.resp_output_bytes_max]
-    context.append(client.shared.keyspace.is_replicated)
-    keys = [to_key(raw) for raw in part.keys]
-    packed = await client.map._execute_together(keys, RUN, part.commands, watched, context)
-    return None if packed is None else [unpack(reply) for reply in packed]
 
 
 async def _run_batch(client: Client, transaction: Transaction) -> dict[int, Iterator[Reply]]:
-    """Run the slots of a batch concurrently. After a failure, no more of them start."""
-    results: dict[int, Iterator[Reply]] = {}
-    errors: list[CacheError] = []
-    size = 0
-
-    waiting = iter([slot for slot, part in transaction.parts.items() if part.commands])
-
-    async def work() -> None:
-        nonlocal size
-        while not errors and (slot := next(waiting, None)) is not None:
-            try:
-                replies = await _run_part(client, transaction.parts[slot], watched=[]) or []
-                size += size_bytes(replies)
-                _check_reply(client, size)
-                results[slot] = iter(replies)
-            except CacheError as error:
-                errors.append(error)
-            await asyncio.sleep(0)  # A lone member would run all parts without a pause.
-
-    await asyncio.gather(*(work() for _ in range(min(CONCURRENT_MAX, len(transaction.parts)))))
-    if errors and (results or any(isinstance(error, IndeterminateError) for error in errors)):
-        raise IndeterminateError(f"a part of the transaction failed: {errors[0]}")
-    if errors:
-        raise errors[0]
-    return results
+    parts = {slot: part for slot, part in transaction.parts.items() if part.commands}
+    return dict(zip(parts, map(iter, await run_parts(client, list(parts.values()))), strict=True))
 
 
 async def _assemble(
@@ -293,9 +261,10 @@ async def _assemble(
     replies: list[Reply] = []
     size = size_bytes(replies)
     for words, slots in transaction.commands:
-        if slots:
-            shares = {one: next(results[one]) for one in dict.fromkeys(slots)}
-            replies.append(_merge(shares, slots))
+        if isinstance(words, ErrorReply):
+            replies.append(words)
+        elif slots:
+            replies.append(_merge([next(results[slot]) for slot in slots]))
         else:
             replies.append(await _run_without_keys(client, words))
         size += size_bytes(replies[-1])
@@ -309,17 +278,18 @@ async def _run_without_keys(client: Client, words: list[bytes]) -> Reply:
         return await _finish(_WITHOUT_KEYS[words[0].lower()](client, words))
     except CommandError as error:
         return ErrorReply(str(error))
+    except IndeterminateError:
+        raise
     except CacheError as error:
         return ErrorReply(f"ERR {error}")
 
 
-def _merge(shares: Mapping[int, Any], slots: list[int]) -> Reply:  # Any: replies of one type
-    """Combine the slots' replies to one command: add counts, and put values in the keys' order."""
-    first: Reply = shares[slots[0]]
-    if len(shares) > 1 and isinstance(first, list):
-        values = {slot: iter(share) for slot, share in shares.items()}
-        return [next(values[slot]) for slot in slots]
-    return sum(shares.values()) if isinstance(first, int) else first
+def _merge(shares: list[Any]) -> Reply:  # Any: replies of one type
+    """Combine the replies of a command that was split by key: add counts, and join arrays of one value."""
+    first: Reply = shares[0]
+    if len(shares) > 1 and isinstance(first, Encoded) and first.data.startswith(b"*1\r\n"):
+        return [Encoded(share.data[4:]) for share in shares]
+    return sum(shares) if isinstance(first, int) else first
 
 
 def _check_reply(client: Client, size: int) -> None:

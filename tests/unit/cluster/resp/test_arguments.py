@@ -35,13 +35,6 @@ def test_options_of_set(line: bytes, options: SetOptions) -> None:
     assert set_options(line.split(), NOW) == options
 
 
-def test_a_set_that_ends_at_once_is_not_plain() -> None:
-    """It removes the key, which the map's `set` does not."""
-    assert SetOptions(ttl=1).is_plain
-    assert not SetOptions(ttl=-1).is_plain
-    assert not SetOptions(wants_old=True).is_plain
-
-
 def test_options_of_getex() -> None:
     """Without any, nothing changes."""
     assert getex_options([], NOW) == (False, None)

@@ -13,11 +13,12 @@ import pytest
 from cache.clock import FrozenClock
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.resp.client import Shared
-from cache.cluster.resp.commands.strings import mget
+from cache.cluster.resp.commands.shortcuts import mget
 from cache.cluster.resp.connection import RespConnection
 from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog
 from cache.cluster.transport.turns import ROUND_STEPS
+from cache.entries import UNKNOWN
 from cache.features.topics.plain import TopicCounts
 from cache.metrics import Metrics
 
@@ -31,7 +32,7 @@ class OneValueMap:
         self.answers: list[asyncio.Future[bytes]] = []
 
     def read_here(self, key: object, missing: object) -> object:
-        return b"here" if key == "here" else missing
+        return b"here" if key == "here" else UNKNOWN
 
     async def get(self, key: object, default: object) -> bytes:
         self.answers.append(asyncio.get_running_loop().create_future())

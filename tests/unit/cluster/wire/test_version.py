@@ -12,7 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    6: "223c294260e2e59d",
+    6: "f89ae685111a234c",
 }
 """The schema of each version. The entry of a released version never changes."""
 

@@ -1,0 +1,113 @@
+"""The port's own steps for some commands of `data/` that run alone: waits, faster reads, distant copies."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Mapping
+from functools import partial
+from typing import Any, Final
+
+from cache.cluster.resp.arguments import copy_options, timeout_of
+from cache.cluster.resp.client import Client
+from cache.cluster.resp.command import CommandHandler, RespCommand
+from cache.cluster.resp.commands.transactions import run_alone
+from cache.cluster.resp.data import streams
+from cache.cluster.resp.data.table import COMMANDS
+from cache.cluster.resp.replies import Encoded, NullArray, Reply, Several
+from cache.cluster.resp.running import run_commands, run_for_each
+from cache.cluster.resp.transaction import SlotCommands
+from cache.cluster.resp.values import as_text, text_of, to_key
+from cache.entries import ABSENT, UNKNOWN
+
+LOOK_INTERVAL: Final = 1.0
+"""Seconds after which a blocked command looks again without a signal, as after a move of the store."""
+
+_NULLS: Final = (Encoded(b"_\r\n"), Encoded(b"$-1\r\n"), Encoded(b"*-1\r\n"))
+_ROWS: Final = {row.name: row for row in COMMANDS}
+
+
+def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
+    """GET key; takes the map's own path for reads, which often needs no file and no task."""
+    value = client.map.read_here(to_key(words[1]), ABSENT)
+    return _get_elsewhere(client, words[1]) if value is UNKNOWN else _shown(value)
+
+
+async def _get_elsewhere(client: Client, key: bytes) -> Reply:
+    return _shown(await client.map.get(to_key(key), ABSENT))
+
+
+def _shown(value: object) -> Reply:
+    return None if value is ABSENT else text_of(value)
+
+
+async def mget(client: Client, words: list[bytes]) -> Reply:
+    """MGET key…; takes the map's own path for reads, which asks each member once."""
+    keys = [to_key(raw) for raw in words[1:]]
+    found = await client.map.get_many(dict.fromkeys(keys))
+    # A repeated key must not copy its value, because the reply's size is checked later.
+    texts = {key: as_text(value) for key, value in found.items()}
+    return [texts.get(key) for key in keys]
+
+
+async def copy(client: Client, words: list[bytes]) -> Reply:
+    """COPY source destination [DB index] [REPLACE]; takes two steps to another slot or database."""
+    (database, replaces), (source, target) = copy_options(words[3:]), words[1:3]
+    if database in (None, client.database) and client.slot_of(source) == client.slot_of(target):
+        return await run_alone(client, _ROWS["copy"], words[:3] + [b"replace"] * replaces)
+    (dumped,) = await run_for_each(client, b"step.dump", [source])
+    if not isinstance(dumped, Encoded) or dumped.data.startswith(b"-"):
+        return dumped
+    restore = [b"step.restore", target, _content(dumped), b"1" * replaces]
+    of = None if database is None else client.shared.map(database)
+    return (await run_commands(client, SlotCommands({target: None}, [restore]), of=of) or [0])[0]
+
+
+def _content(bulk: Encoded) -> bytes:
+    return bulk.data.partition(b"\n")[2][:-2]
+
+
+async def xread(client: Client, words: list[bytes]) -> Reply:
+    """XREAD [COUNT count] [BLOCK milliseconds] STREAMS key… id…; `$` keeps its meaning during the wait."""
+    _, seconds, keys, ids = streams.read_options(words)
+    if seconds is None:
+        return await run_alone(client, _ROWS["xread"], words)
+    if b"$" in ids:
+        for at, last in enumerate(await run_for_each(client, b"step.last_id", keys)):
+            if ids[at] == b"$" and isinstance(last, Encoded) and last.data.startswith(b"$"):
+                ids[at] = _content(last)
+    return await _block(client, _ROWS["xread"], words[: -len(ids)] + ids, seconds)
+
+
+async def pop(row: RespCommand, client: Client, words: list[bytes]) -> Reply:
+    """BLPOP and the like."""
+    return await _block(client, row, words, timeout_of(words[1 if "mpop" in row.name else -1]))
+
+
+async def _block(client: Client, row: RespCommand, words: list[bytes], seconds: float) -> Reply:
+    """Run a command again after each signal of its keys, until it gives something or the time is up."""
+    keyspace = client.shared.keyspace
+    backend, places = keyspace.backend, [keyspace.at(client.map, key) for key in row.keys_of(words)]
+    deadline = backend.monotonic() + seconds
+    while True:
+        marks = backend.marks(*places)
+        if (reply := await run_alone(client, row, words)) not in _NULLS:
+            return reply
+        if (left := deadline - backend.monotonic()) <= 0:
+            return NullArray()
+        if not client.is_leaving:
+            client.is_blocked = True
+            try:
+                await backend.wait(marks, min(left, LOOK_INTERVAL))
+            finally:
+                client.is_blocked = False
+        if client.is_leaving:
+            client.closing = True
+            return Several(())
+
+
+SHORTCUTS: Final[Mapping[str, CommandHandler]] = {
+    **{row.name: partial(pop, row) for row in COMMANDS if "blocking" in row.flags},
+    "copy": copy,
+    "get": get,
+    "mget": mget,
+    "xread": xread,
+}

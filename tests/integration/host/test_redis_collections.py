@@ -1,0 +1,263 @@
+"""Collections, blocking pops, pipelines and scripts on the Redis port of a host."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from random import Random
+from unittest.mock import patch
+
+import pytest
+import redis
+
+import cache
+from cache.cluster.resp.operations import RunCommands
+from cache.errors import IndeterminateError
+from tests.integration.host.test_redis_port import client, port, served, shop
+from tests.integration.host.workers import until
+from tests.integration.resp_client import RawClient, encode, redis_server
+
+__all__ = ["client", "port", "served", "shop"]  # Fixtures.
+
+FORMS = """
+    HSET h m v; HSET h m v m v; HMSET h m v; HSETNX h m v; HGET h m; HMGET h m m; HDEL h m m; HLEN h
+    HEXISTS h m; HSTRLEN h m; HINCRBY h m i; HINCRBYFLOAT h m i; HGETALL h; HKEYS h; HVALS h; HSET h m v m
+    LPUSH l m m m; RPUSH l m m; LPUSHX l m; RPUSHX l m; LPOP l; RPOP l i; LLEN l; LRANGE l i i; LINDEX l i
+    LSET l i m; LTRIM l i i; LREM l i m; LINSERT l BEFORE m m; LINSERT l AFTER m m; LPOS l m; RPOPLPUSH l l
+    LPOS l m RANK i COUNT i; LPOS l m MAXLEN i RANK -1; LMOVE l l e e; LMPOP 2 l l e COUNT i; LRANGE l 0 -1
+    SADD s m m m; SREM s m m; SCARD s; SISMEMBER s m; SMISMEMBER s m m; SMOVE s s m; SMEMBERS s; SDIFF s s
+    SINTER s s; SUNION s s; SDIFFSTORE s s s; SINTERSTORE s s s; SUNIONSTORE s s s; SINTERCARD 2 s s LIMIT i
+    ZADD z f m f m f m; ZADD z o f m; ZADD z o o f m f m; ZADD z o INCR f m; ZINCRBY z f m; ZREM z m; ZCARD z
+    ZSCORE z m; ZMSCORE z m m; ZRANK z m; ZREVRANK z m; ZCOUNT z b b; ZRANGE z i i WITHSCORES; ZREVRANGE z i i
+    ZRANGE z b b BYSCORE REV LIMIT i i; ZRANGEBYSCORE z b b WITHSCORES; ZREVRANGEBYSCORE z b b LIMIT i i
+    ZRANGESTORE z z i i; ZREMRANGEBYRANK z i i; ZREMRANGEBYSCORE z b b; ZPOPMIN z; ZPOPMAX z i; ZDIFF 2 z z
+    ZMPOP 2 z z MIN COUNT i; ZUNION 2 z s WITHSCORES; ZINTER 2 z z WEIGHTS 2 -1 AGGREGATE MAX WITHSCORES
+    ZUNIONSTORE z 2 z z; ZINTERSTORE z 2 z s; ZDIFFSTORE z 2 z z; ZINTERCARD 2 z z LIMIT i
+    ZADD lex 0 m 0 m; ZRANGEBYLEX lex n n; ZREVRANGEBYLEX lex n n; ZLEXCOUNT lex n n; ZREMRANGEBYLEX lex n n
+    XADD x d m v; XADD x MAXLEN 2 d m v; XLEN x; XRANGE x - +; XREVRANGE x + d COUNT i; XDEL x 2-1
+    XTRIM x MINID 2; XREAD COUNT 2 STREAMS x 1-1
+    TYPE k; DEL k; RENAME k k; COPY k k REPLACE; GET k; MGET k k; APPEND k v; EXISTS k k; EXPIRE k 9999 NX
+    PERSIST k; BLPOP l l 1; BRPOPLPUSH l l 1; BLMOVE l l e e 1; BZPOPMAX z z 1; BZMPOP 1 1 z MAX
+""".replace("\n", ";").split(";")
+
+WORDS = {
+    **{kind: f"{kind}1 {kind}2 " * 12 + "h1 l1" for kind in "hlszx"},
+    "k": "h1 l1 s1 z1 x1 l2 text",
+    "m": "a b c d é",
+    "v": "1 -7 2.5 text",
+    "i": "0 1 2 3 -1 -2 -9 9",
+    "f": "0 1 2 -1.5 0.1 1e20 inf -inf",
+    "b": "1 (1 2 (2 -1.5 -inf +inf (inf bad",
+    "n": "- + [b (b [d (d bad",
+    "o": "NX XX GT LT CH",
+    "e": "LEFT RIGHT",
+    "d": "1-1 2-1 2-* 3 4-* 9-* 0-0",
+}
+UNORDERED = ("HGETALL", "HKEYS", "HVALS", "SMEMBERS", "SDIFF", "SINTER", "SUNION")
+
+
+def random_commands(seed):
+    random, forms = Random(seed), [form.split() for form in FORMS if form.strip()]
+    return [
+        [random.choice(WORDS.get(word, word).split()) for word in random.choice(forms)]
+        for _ in range(1200)
+    ]
+
+
+async def reply_to(raw, words):
+    if words[0].startswith("B"):  # It does not wait in a transaction.
+        await raw.ask(b"MULTI"), await raw.ask(*map(str.encode, words))
+        return await raw.ask(b"EXEC")
+    reply = await raw.ask(*map(str.encode, words))
+    return b" ".join(sorted(reply.split())) if words[0] in UNORDERED else reply
+
+
+@pytest.mark.redis
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_random_commands_are_answered_as_by_redis(served, protocol):
+    found = []
+    async with (
+        cache.open(served) as opened,
+        redis_server() as address,
+        RawClient(opened.node.resp_address) as ours,
+        RawClient(address) as theirs,
+    ):
+        for raw in (ours, theirs):
+            await raw.ask(b"HELLO", b"%d" % protocol)
+        for words in random_commands(protocol):
+            wanted, got = await reply_to(theirs, words), await reply_to(ours, words)
+            # A wrong type and an invalid argument together may give either error.
+            if {wanted[:4], got[:4]} != {b"-ERR", b"-WRO"} and wanted != got:
+                found.append((" ".join(words), wanted, got))
+
+    assert [] == found
+
+
+@pytest.mark.redis
+async def test_scripts_are_answered_as_by_redis(served):
+    scripts = [
+        "return {1, 2.9, 'a', true, false, {ok='fine'}, {err='BAD x'}, {KEYS[1], ARGV[1]}, nil, 5}",
+        "return {redis.call('set', KEYS[1], 0.1), redis.call('get', KEYS[1]), redis.call('get', 'no')}",
+        "redis.call('zadd', 'z', 1.5, 'a') return redis.call('zrange', 'z', 0, -1, 'withscores')",
+        "redis.call('hset', 'h', 'a', 1e15) return redis.call('hgetall', 'h')",
+        "return {cmsgpack.pack({1, 'a', {}, {b=0.1}}, 300), cmsgpack.unpack(cmsgpack.pack({ARGV[1]}, 2))}",
+        "return redis.pcall('lpush', 'h', 1)",
+        "return {pcall(redis.call, 'lpush', 'h', 1)}",
+        'return cjson.encode({cjson.decode(\'{"a":[1,null,2.5,"x/y",true]}\'), 7})',
+        "return {redis.sha1hex(''), tostring(3 / 1), redis.status_reply('a'), redis.call('keys', 'h*')}",
+    ]
+    async with (
+        cache.open(served) as opened,
+        redis_server() as address,
+        RawClient(opened.node.resp_address) as ours,
+        RawClient(address) as theirs,
+    ):
+        for script in scripts:
+            words = b"EVAL", script.encode(), b"1", b"key", b"\xff"
+            assert await theirs.ask(*words) == await ours.ask(*words), script
+
+
+def blocked(client):
+    return client.info("clients")["blocked_clients"]
+
+
+def test_each_push_wakes_one_blocked_client(client):
+    with ThreadPoolExecutor() as pool:
+        pops = [pool.submit(client.blpop, ["other", "jobs"], 0) for _ in range(3)]
+        until(lambda: blocked(client) == 3)
+
+        client.rpush("jobs", "a", "b", "c")
+
+        assert [b"a", b"b", b"c"] == sorted(pop.result()[1] for pop in pops)
+    assert None is client.blpop(["jobs"], 0.01)
+
+
+def test_a_blocked_read_of_a_stream_gets_only_new_entries(client):
+    client.xadd("log", {"n": 1})
+    with ThreadPoolExecutor() as pool:
+        read = pool.submit(client.xread, {"log": "$"}, block=0)
+        until(lambda: blocked(client))
+
+        new = client.xadd("log", {"n": 2})
+
+        assert [[b"log", [(new, {b"n": b"2"})]]] == read.result()
+
+
+def test_a_blocked_client_that_has_left_takes_nothing(client, port):
+    leaver = redis.Connection(host="127.0.0.1", port=port)
+    leaver.send_command("BLPOP", "jobs", 0)
+    until(lambda: blocked(client))
+
+    leaver.disconnect()
+    until(lambda: not blocked(client))
+    client.rpush("jobs", "a")
+
+    assert [b"a"] == client.lrange("jobs", 0, -1)
+
+
+def test_a_collection_is_copied_to_another_database(client, port):
+    client.pipeline().zadd("ranks", {"a": 1, "b": 2}).expire("ranks", 1000).execute()
+
+    assert client.copy("ranks", "kept", destination_db=1)
+
+    with redis.Redis("127.0.0.1", port, db=1) as other:
+        assert [b"a", b"b"] == other.zrange("kept", 0, -1)
+        assert 0 < other.ttl("kept") <= 1000
+
+
+async def test_a_pipeline_is_one_operation_and_keeps_its_order(served):
+    sizes, apply = [], RunCommands.apply
+
+    def counting(operation, *arguments):
+        sizes.append(len(operation.commands))
+        return apply(operation, *arguments)
+
+    async with cache.open(served) as opened, RawClient(opened.node.resp_address) as raw:
+        with patch.object(RunCommands, "apply", counting):
+            await raw.send((encode(b"INCR", b"n") + encode(b"LPUSH", b"n", b"x")) * 50)
+            replies = [await raw.reply() for _ in range(100)]
+
+    assert [b":%d\r\n" % number for number in range(1, 51)] == replies[::2]
+    assert all(reply.startswith(b"-WRONGTYPE") for reply in replies[1::2])
+    assert 100 == max(sizes)
+
+
+def test_a_refused_command_of_a_pipeline_spares_the_others(client):
+    client.sadd("set", "a")
+    pipeline = client.pipeline(transaction=False).incr("n").srandmember("set", -(10**9)).incr("n")
+
+    first, refused, last = pipeline.execute(raise_on_error=False)
+
+    assert (1, 2) == (first, last)
+    assert "not applied" in str(refused)
+
+
+def test_a_pipeline_with_large_replies_runs_each_command_once(client):
+    client.set("large", b"x" * 100_000)
+    pipeline = client.pipeline(transaction=False)
+    for _ in range(20):
+        pipeline.incr("n").get("large")
+
+    assert list(range(1, 21)) == pipeline.execute()[::2]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_a_write_with_an_unknown_outcome_closes_the_connection(served, count):
+    async with cache.open(served) as opened, RawClient(opened.node.resp_address) as raw:
+        with patch.object(RunCommands, "apply", side_effect=IndeterminateError("no reply")):
+            assert b"-TRYAGAIN no reply\r\n" == await raw.ask(b"LLEN", b"n")
+            await raw.send(encode(b"PING") + encode(b"INCR", b"n") * count + encode(b"PING"))
+
+            assert b"+PONG\r\n" == await raw.end()
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [
+        ("while true do pcall(function() while true do end end) end", "ran for over"),
+        ("local f = function() while true do end end xpcall(f, f)", "ran for over"),
+        ("pcall(string.rep, 'x', 2^28)", "needs over"),
+        (
+            "local s, t = string.rep('x', 2^20), {} for i = 1, 99 do t[i] = s end return t",
+            "needs over",
+        ),
+    ],
+)
+def test_a_script_that_exceeds_a_limit_changes_nothing(client, script, error):
+    with pytest.raises(redis.ResponseError, match=f"not applied: the script {error}"):
+        client.eval(f"redis.call('set', 'a', 1) {script}", 0)
+
+    assert not client.exists("a")
+
+
+def test_a_script_reaches_only_the_keys(client):
+    for name in ("os", "io", "python", "debug", "require", "loadstring", "getfenv", "coroutine"):
+        with pytest.raises(redis.ResponseError, match="nonexistent global"):
+            client.eval(f"return {name}", 0)
+    for script, error in {
+        "\x1bLua": "bytecode",
+        "return redis.call('flushall')": "Unknown Redis command",
+        "return redis.call('eval', 'return 1', 0)": "Unknown Redis command",
+        "local t = {} t[1] = t return t": "stack limit",
+    }.items():
+        with pytest.raises(redis.ResponseError, match=error):
+            client.eval(script, 0)
+    client.eval("string.len = nil", 0)
+
+    assert 1 == client.eval("return string.len('a')", 0)
+
+
+def test_a_script_publishes_after_its_commit(client):
+    with client.pubsub() as subscriber:
+        subscriber.subscribe("news")
+        assert subscriber.get_message(timeout=10)
+
+        client.eval("redis.call('publish', 'news', 'done')", 0)
+
+        assert b"done" == subscriber.get_message(timeout=10)["data"]
+
+
+def test_without_lupa_a_script_names_the_extra(client):
+    with (
+        patch.dict(sys.modules, {"lupa.lua51": None}),
+        pytest.raises(redis.ResponseError, match=r"cachegrid\[lua\]"),
+    ):
+        client.script_load("return 1")
