@@ -13,8 +13,9 @@ from typing import Any
 from redis.exceptions import RedisError
 from redis.exceptions import TimeoutError as SocketTimeoutError
 
-from cache.adapters.clients import Client, Connection
+from cache.adapters.clients import Async, Client, Connection
 from cache.adapters.failures import failure_of, is_refusal, kind_of
+from cache.adapters.sharing import SharedTrips
 from cache.adapters.target import Place, Target
 from cache.errors import (
     CacheError,
@@ -30,7 +31,7 @@ Reply = Any  # Any: RESP has texts, numbers, lists, nothing, and errors as value
 
 
 class Server:
-    """One server and the connections to it. A call has a connection to itself.
+    """One server and the connections to it. A round trip has a connection to itself.
 
     Args:
         client: makes the pool, and waits for it.
@@ -46,13 +47,11 @@ class Server:
         self.place = place
         self._client = client
         self._pool = client.pool(place, target, timeout, **login)
-        self._limit = min(
-            ("connections_max", target.connections_max),
-            ("in_flight_max", target.in_flight_max),
-            key=lambda limit: limit[1],
-        )
-        self._room = client.semaphore(self._limit[1])
+        self._target = target
+        self._call_room = client.semaphore(target.in_flight_max)
+        self._room = client.semaphore(target.connections_max)
         self._calls: set[object] = set()
+        self._trips = SharedTrips(self._call) if isinstance(client, Async) else None
         self._is_closed = False
         # After a failover behind one name, idle connections still lead to the old server. So a sign of one
         # begins a new era, and each connection of an older era is opened again before its next use.
@@ -61,9 +60,23 @@ class Server:
 
     async def call(self, commands: Sequence[Command], deadline: float) -> list[Reply]:
         """Send commands once. Return for each its response, the server's refusal, or a `CacheError`."""
+        if not await self._client.acquire(self._call_room, deadline):
+            return [self._overloaded(f"in_flight_max={self._target.in_flight_max}")] * len(commands)
+        try:
+            if self._calls and self._trips is not None:
+                return await self._trips.call(commands, deadline)
+            return await self._call(commands, deadline)
+        finally:
+            self._call_room.release()
+
+    def _overloaded(self, limit: str) -> OverloadedError:
+        return OverloadedError(f"{self.place}: {limit} calls are in flight; nothing sent")
+
+    async def _call(self, commands: Sequence[Command], deadline: float) -> list[Reply]:
         if not await self._client.acquire(self._room, deadline):
-            text = "{}: {}={} calls are in flight; nothing sent".format(self.place, *self._limit)
-            return [OverloadedError(text)] * len(commands)
+            return [self._overloaded(f"connections_max={self._target.connections_max}")] * len(
+                commands
+            )
         token = object()
         try:
             self._calls.add(token)

@@ -997,3 +997,16 @@ async def test_a_cycle_of_loads_between_two_users_of_redis_raises(
         errors = await asyncio.gather(call("x", "y"), call("y", "x"), return_exceptions=True)
 
     assert all("wait for itself" in str(error) for error in errors)
+
+
+async def test_concurrent_calls_share_a_connection_and_outlive_a_cancelled_one(own_server):
+    async with opened(own_server.url) as cache:
+        await cache.set_many({f"k{number}": number for number in range(100)})
+        async with asyncio.TaskGroup() as group:
+            calls = [group.create_task(cache.get(f"k{number}")) for number in range(100)]
+            for _ in range(2):
+                await asyncio.sleep(0)
+            calls.pop(50).cancel()
+
+        assert [*range(50), *range(51, 100)] == [call.result() for call in calls]
+        assert len(own_server.execute("CLIENT", "LIST").splitlines()) <= 5
