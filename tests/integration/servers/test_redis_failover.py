@@ -125,10 +125,14 @@ class Name:
 
 async def open_several_connections(shop, server):
     server.execute("CLIENT", "PAUSE", 60_000, "WRITE")
-    writes = asyncio.gather(*(shop.set(key, 1) for key in range(4)))
-    await until(lambda: b"blocked_clients:4" in server.execute("INFO", "clients"))
+    writes = []
+    for key in range(4):  # One after another, or they would share a connection.
+        writes.append(asyncio.ensure_future(shop.set(key, 1)))
+        await until(
+            lambda: b"blocked_clients:%d" % len(writes) in server.execute("INFO", "clients")
+        )
     server.execute("CLIENT", "UNPAUSE")
-    await writes
+    await asyncio.gather(*writes)
 
 
 # -- one name for changing servers -----------------------------------------------------------------
