@@ -12,7 +12,7 @@ import pytest
 import cache
 from cache.durable import App
 from cache.upgrades.jobs import convert
-from tests.releases.test_stored_data import check_work, unpack
+from tests.releases.test_stored_data import _default_places_are_empty, check_work, unpack  # noqa: F401
 
 
 @pytest.mark.slow
