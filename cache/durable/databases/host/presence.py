@@ -13,10 +13,14 @@ import secrets
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 from urllib.parse import quote
 
 from cache.file_locks import lock_file
 from cache.forks import watch
+
+REST: Final = 0.005
+"""Seconds for which a listener rests after a ring, so that a burst of submits is claimed together."""
 
 
 class Presence:
@@ -42,9 +46,15 @@ class Presence:
         def drain() -> None:
             with suppress(BlockingIOError):
                 os.read(pipe, 65_536)
+            loop.remove_reader(pipe)
+            loop.call_later(REST, attend)
             on_change()
 
-        loop.add_reader(pipe, drain)
+        def attend() -> None:
+            if self._bell is not None:
+                loop.add_reader(pipe, drain)
+
+        attend()
 
     def ring(self) -> None:
         """Wake all listeners. They also look by themselves, so a failure only delays them."""
