@@ -21,6 +21,9 @@ VARIABLE: Final = "CACHE_TEST_DIRECTORY"
 KEPT: Final = ("ttl", "serializer", "setup", "maps", "stores")
 """The options that shape what a program sees. The others concern places, ports and capacity."""
 
+PLACES: Final = ("directory", "prefix", "db")
+"""The options that tell two caches with one address apart."""
+
 
 def folder_of_tests() -> str | None:
     """Return the folder for the caches of this test run or of its parallel worker; None outside tests."""
@@ -45,7 +48,7 @@ def stand_in(
     import hashlib
 
     given = dict(parse_qsl(parts.query)) | dict(options)
-    place = repr((parts.netloc, str(given.get("directory"))))
+    place = repr([parts.netloc, *(str(given.get(option)) for option in PLACES)])
     own = Path(folder, hashlib.sha256(place.encode()).hexdigest()[:8])
     own.mkdir(mode=0o700, parents=True, exist_ok=True)
     name = parts.path.strip("/").replace("/", "-") or "default"
@@ -58,11 +61,22 @@ def stand_in(
 def _is_test_run() -> bool:
     if "django.conf" not in sys.modules:
         return False
-    if "pytest_django" in sys.modules:  # It loads the settings first, if the project has any.
+    if "pytest_django" in sys.modules and "PYTEST_VERSION" in os.environ:
+        # It loads the settings first, if the project has any.
         return (
             "DJANGO_SETTINGS_MODULE" in os.environ or sys.modules["django.conf"].settings.configured
         )
-    return sys.argv[1:2] == ["test"] and "django.core.management" in sys.modules
+    if sys.argv[1:2] == ["test"] and "django.core.management" in sys.modules:
+        return True
+    return _is_runner_active()
+
+
+def _is_runner_active() -> bool:
+    """Return whether Django's `setup_test_environment` is in force, whichever command has called it."""
+    return (
+        hasattr(sys.modules.get("django.core.mail"), "outbox")
+        and "django.test.runner" in sys.modules
+    )
 
 
 def _worker() -> str | None:

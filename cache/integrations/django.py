@@ -80,6 +80,11 @@ class Cache(BaseCache):
         own = read_options(parts.scheme, "", own, READ_HERE)
         if "ttl" in own and not {"TIMEOUT", "timeout"} & params.keys():
             self.default_timeout = parse_ttl(own["ttl"])
+        elif isinstance(
+            timeout := params.get("TIMEOUT"), str | float | timedelta
+        ) and timeout not in (0, "0"):
+            # Django would cut a fraction, and take 300 seconds for all that is no number.
+            self.default_timeout = parse_ttl(READ_HERE["ttl"].read("TIMEOUT", timeout))
         for_all = settings.configured and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False)
         self._ignore_exceptions = own.get("ignore_exceptions", for_all)
         options.pop("ignore_exceptions", None)
@@ -196,6 +201,8 @@ class Cache(BaseCache):
     def incr(
         self, key: str, delta: int = 1, version: Version = None, *, ignore_key_check: bool = False
     ) -> int:
+        if isinstance(delta, float):
+            raise WrongTypeError(f"delta={delta!r}: incr needs a whole number; nothing was changed")
         name, initial = self.make_and_validate_key(key, version), 0 if ignore_key_check else None
         try:
             return incr(self.shared, name, delta, initial=initial, ttl=None)

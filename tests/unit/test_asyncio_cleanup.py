@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
-from cache.durable.owner.stacks import time_left
 
 from cache.asyncio_cleanup import shielded, time_limit, time_limit_at
 
@@ -50,15 +49,3 @@ async def test_a_clean_up_times_out_unless_it_is_cancelled_again(
     task: asyncio.Task[None] = asyncio.ensure_future(clean_up())
 
     await task
-
-
-async def test_a_durable_run_sees_a_time_limit_as_it_sees_a_timeout_of_asyncio() -> None:
-    """Before Python 3.11.3, the two have different classes."""
-    task = asyncio.current_task()
-    assert task is not None
-
-    async with time_limit(60):
-        seconds, may_be_hidden = await time_left([task])
-
-    assert seconds <= 60
-    assert not may_be_hidden

@@ -34,3 +34,14 @@ def test_off_opens_a_url_as_it_is_written(tmp_path, monkeypatch):
         monkeypatch.setenv("CACHE_TEST_DIRECTORY", "off")
         with SyncCache.open(url) as same:
             assert 1 == same.get("k")
+
+
+def test_two_caches_on_one_server_have_two_stand_ins(tmp_path, monkeypatch):
+    monkeypatch.setenv("CACHE_TEST_DIRECTORY", str(tmp_path))
+    with socket.socket() as unlistening:
+        unlistening.bind(("127.0.0.1", 0))
+        url = f"redis://127.0.0.1:{unlistening.getsockname()[1]}/0?prefix="
+        with SyncCache.open(f"{url}a") as one, SyncCache.open(f"{url}b") as other:
+            one.set("k", 1)
+
+            assert None is other.get("k")

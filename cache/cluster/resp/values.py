@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from cache.cluster.resp.replies import CommandError
-from cache.codec import RAW, decode_key, decode_value, encode_key
+from cache.codec import RAW, decode_value
 from cache.errors import CodecError
+from cache.features.collections.names import TEXT
 from cache.msgpack_extensions import without_numpy
 
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -65,12 +66,12 @@ def text_of(value: object) -> bytes:
 
 
 def to_item(raw: bytes) -> bytes:
-    """Return a client's member, or a value in a collection, as the handles of Python store bytes."""
+    """Return a client's value in a collection, as the handles of Python store bytes."""
     return RAW + raw
 
 
 def from_item(stored: bytes) -> bytes:
-    """Return a member or a value as clients see it. One without a text form keeps its encoding."""
+    """Return a value in a collection as clients see it. One without a text form keeps its encoding."""
     if stored[:1] == RAW:
         return stored[1:]
     try:
@@ -81,10 +82,10 @@ def from_item(stored: bytes) -> bytes:
 
 
 def to_field(raw: bytes) -> bytes:
-    """Return a client's field of a hash as it is stored. A field is named as a key is."""
-    return encode_key(to_key(raw))
+    """Return a client's field or member as it is stored, see `encode_name`."""
+    return TEXT + raw
 
 
 def from_field(stored: bytes) -> bytes:
-    """Return a field as clients see it."""
-    return text_of(decode_key(stored))
+    """Return a field or a member as clients see it."""
+    return stored[1:]

@@ -11,11 +11,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from numbers import Real
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
-from cache.codec import check_key, decode_key, encode_key
+from cache.codec import check_key
 from cache.durations import Wait, seconds_of
 from cache.errors import require
 from cache.features.backend import Backend
 from cache.features.collections import operations as ops
+from cache.features.collections.names import decode_name, encode_name
 from cache.features.entries.numbers import check_numbers
 from cache.keys import INT64_MAX, INT64_MIN, K, Key, check_keys
 from cache.store.addresses import At
@@ -122,7 +123,7 @@ class Hash(Collection):
     _kind = "hash"
 
     def _unpack(self, site: Site, item: Item) -> tuple[Key, Any]:
-        return decode_key(item.name), site.decode(item.value)
+        return decode_name(item.name), site.decode(item.value)
 
     async def get(self, field: Key, default: Any = None) -> Any:
         """Return the value of a field, or `default`."""
@@ -234,7 +235,7 @@ class Set(Collection):
     _kind = "set"
 
     def _unpack(self, site: Site, item: Item) -> Key:
-        return decode_key(item.name)
+        return decode_name(item.name)
 
     async def add(self, *members: Key) -> int:
         """Add members, and return how many are new."""
@@ -255,7 +256,7 @@ class Set(Collection):
     async def pop(self) -> Key | None:
         """Remove and return a random member, or None."""
         name = await self._run(ops.PopMember, (await self._site()).backend.random.getrandbits(32))
-        return None if name is None else decode_key(name)
+        return None if name is None else decode_name(name)
 
 
 class SortedSet(Collection):
@@ -326,11 +327,11 @@ class SortedSet(Collection):
 
 
 def _scored(item: Item) -> tuple[Key, float]:
-    return decode_key(item.name), item.score or 0.0
+    return decode_name(item.name), item.score or 0.0
 
 
 def _name(key: Key) -> bytes:
-    check_key(name := encode_key(key), NAME_BYTES_MAX)
+    check_key(name := encode_name(key), NAME_BYTES_MAX)
     return name
 
 

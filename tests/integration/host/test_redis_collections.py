@@ -261,3 +261,17 @@ def test_without_lupa_a_script_names_the_extra(client):
         pytest.raises(redis.ResponseError, match=r"cachegrid\[lua\]"),
     ):
         client.script_load("return 1")
+
+
+def test_python_and_clients_name_the_same_members(shop, client):
+    database = cache.SyncCache(shop.cache.node.map("resp:0"))
+    board, tags = database.sorted_set("board"), database.set_of("tags")
+    board.add("ann", 1)
+    board.add(b"\xff", 1)
+    client.zadd("board", {"bob": 1})
+    client.sadd("tags", "new", b"\xfe")
+
+    assert [b"ann", b"bob"] == client.zrangebylex("board", "[a", b"[b\xff")
+    assert [1, 1] == client.zmscore("board", ["ann", b"\xff"])
+    assert [("ann", 1), ("bob", 1), (b"\xff", 1)] == [board.pop() for _ in range(3)]
+    assert {"new", b"\xfe"} == set(tags.members())

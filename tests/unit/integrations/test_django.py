@@ -102,6 +102,9 @@ def test_options_are_those_of_the_url(tmp_path) -> None:
         ("ttl=1h", {"OPTIONS": {"ttl": timedelta(hours=2)}}, 7200),
         ("ttl=1h", {"TIMEOUT": 100}, 100),
         ("ttl=1h", {"TIMEOUT": None}, None),
+        ("", {"TIMEOUT": "1h"}, 3600),
+        ("", {"TIMEOUT": "None"}, None),
+        ("", {"TIMEOUT": timedelta(hours=2)}, 7200),
     ],
 )
 def test_the_ttl_of_the_url_applies_without_a_timeout(query, params, seconds) -> None:

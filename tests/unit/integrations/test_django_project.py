@@ -35,3 +35,32 @@ def test_tests_pass_and_leave_the_cache_of_the_site_alone(tmp_path, start):
         assert "Ran 0" not in done.stderr
         assert {":1:live": 1} == dict(site.items())
     assert [] == list(scratch.glob("cachegrid-*"))
+
+
+RUNNER = """
+import sys, django
+from django.conf import settings
+from django.core.cache import cache
+from django.test import SimpleTestCase
+from django.test.runner import DiscoverRunner
+
+class Clears(SimpleTestCase):
+    def test_it(self):
+        cache.clear()
+
+backend = {"BACKEND": "cache.integrations.django.Cache", "LOCATION": sys.argv[1]}
+settings.configure(CACHES={"default": backend})
+django.setup()
+sys.exit(DiscoverRunner().run_tests(["__main__"]))
+"""
+
+
+def test_a_script_that_starts_the_runner_leaves_the_cache_of_the_site_alone(tmp_path):
+    url = f"cluster://siblings/site?directory={tmp_path}/site"
+    with SyncCache.open(url) as site:
+        site.set(":1:live", 1)
+        command = [sys.executable, "-c", RUNNER, url]
+        done = subprocess.run(command, capture_output=True, text=True, check=True)
+
+        assert "Ran 1 test" in done.stderr
+        assert 1 == site.get(":1:live")

@@ -10,7 +10,7 @@ from cache.cluster.resp.arguments import SYNTAX, integer
 from cache.cluster.resp.data.items import ranks
 from cache.cluster.resp.numbers import double
 from cache.cluster.resp.replies import CommandError
-from cache.cluster.resp.values import to_item
+from cache.cluster.resp.values import to_field
 from cache.features.collections.rows import SortedSetRows
 from cache.store.items import Item, Scores, Span
 
@@ -95,4 +95,4 @@ def _edge(word: bytes, lies_after: bytes) -> bytes:
         return b"" if word == b"-" else _ABOVE_ALL
     if word[:1] not in (b"(", b"["):
         raise CommandError("ERR min or max not valid string range item")
-    return to_item(word[1:]) + (b"\0" if word[:1] == lies_after else b"")
+    return to_field(word[1:]) + (b"\0" if word[:1] == lies_after else b"")

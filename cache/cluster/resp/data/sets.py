@@ -12,26 +12,26 @@ from cache.cluster.resp.data.group import CommandGroup, counted_keys, split_keys
 from cache.cluster.resp.data.items import GROWS
 from cache.cluster.resp.database import Database
 from cache.cluster.resp.replies import CommandError, Reply, SetReply
-from cache.cluster.resp.values import from_item, to_item
+from cache.cluster.resp.values import from_field, to_field
 from cache.features.collections.rows import SetRows
 
 SETS: Final = CommandGroup("set")
 
 
 def _shown(members: Iterable[bytes]) -> SetReply:
-    return SetReply(tuple(map(from_item, members)))
+    return SetReply(tuple(map(from_field, members)))
 
 
 @SETS.write("sadd", -3, "1.0.0", *GROWS)
 def sadd(db: Database, words: list[bytes]) -> Reply:
     """Add members."""
-    return db.open(SetRows, words[1]).add(map(to_item, words[2:]))
+    return db.open(SetRows, words[1]).add(map(to_field, words[2:]))
 
 
 @SETS.write("srem", -3, "1.0.0", "fast")
 def srem(db: Database, words: list[bytes]) -> Reply:
     """Remove members."""
-    return db.open(SetRows, words[1]).discard(map(to_item, words[2:]))
+    return db.open(SetRows, words[1]).discard(map(to_field, words[2:]))
 
 
 @SETS.read("scard", 2, "1.0.0", "fast")
@@ -45,7 +45,7 @@ def scard(db: Database, words: list[bytes]) -> Reply:
 def sismember(db: Database, words: list[bytes]) -> Reply:
     """Return whether values are members."""
     members = db.open(SetRows, words[1])
-    found: list[Reply] = [int(to_item(one) in members) for one in words[2:]]
+    found: list[Reply] = [int(to_field(one) in members) for one in words[2:]]
     return found if words[0] == b"smismember" else found[0]
 
 
@@ -54,7 +54,7 @@ def smove(db: Database, words: list[bytes]) -> Reply:
     """Move a member to another set."""
     if not (source := db.open(SetRows, words[1])):
         return 0
-    target, member = db.open(SetRows, words[2]), to_item(words[3])
+    target, member = db.open(SetRows, words[2]), to_field(words[3])
     if (is_member := member in source) and words[1] != words[2]:
         target.add([member])
         source.discard([member])
@@ -78,14 +78,14 @@ def srandmember(db: Database, words: list[bytes]) -> Reply:
         raise CommandError(SYNTAX)
     count = integer(words[2]) if words[2:] else 1
     chosen = items.sample(db, db.open(SetRows, words[1]), count)
-    found: list[Reply] = [from_item(one.name) for one in chosen]
+    found: list[Reply] = [from_field(one.name) for one in chosen]
     return found if words[2:] else next(iter(found), None)
 
 
 @SETS.read("sscan", -3, "2.8.0")
 def sscan(db: Database, words: list[bytes]) -> Reply:
     """Return some of the members."""
-    return items.scan(db.open(SetRows, words[1]), words, lambda one: [from_item(one.name)])
+    return items.scan(db.open(SetRows, words[1]), words, lambda one: [from_field(one.name)])
 
 
 @SETS.read("smembers", 2, "1.0.0")

@@ -15,7 +15,7 @@ from cache.cluster.resp.data.items import BEFORE_TIMEOUT, GROWS
 from cache.cluster.resp.database import Database
 from cache.cluster.resp.numbers import double
 from cache.cluster.resp.replies import CommandError, NullArray, Reply, with_pairs
-from cache.cluster.resp.values import from_item, to_item
+from cache.cluster.resp.values import from_field, to_field
 from cache.features.collections.rows import SetRows, SortedSetRows
 from cache.store.items import Item, head_of
 
@@ -28,8 +28,8 @@ _AGGREGATES: Final[dict[bytes, _Aggregate]] = {b"sum": operator.add, b"min": min
 
 def _shown(found: list[Item], *, with_scores: bool) -> Reply:
     if with_scores:
-        return with_pairs((from_item(one.name), one.score) for one in found)
-    return [from_item(one.name) for one in found]
+        return with_pairs((from_field(one.name), one.score) for one in found)
+    return [from_field(one.name) for one in found]
 
 
 def _store(db: Database, key: bytes, found: list[Item]) -> int:
@@ -74,7 +74,7 @@ def _add_arguments(words: list[bytes]) -> tuple[set[bytes], list[tuple[bytes, fl
         raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"incr" in options and len(rest) > 2:
         raise CommandError("ERR INCR option supports a single increment-element pair")
-    return options, list(zip(map(to_item, rest[1::2]), map(double, rest[::2]), strict=True))
+    return options, list(zip(map(to_field, rest[1::2]), map(double, rest[::2]), strict=True))
 
 
 @SORTED_SETS.write("zincrby", 4, "1.2.0", *GROWS)
@@ -86,7 +86,7 @@ def zincrby(db: Database, words: list[bytes]) -> Reply:
 @SORTED_SETS.write("zrem", -3, "1.2.0", "fast")
 def zrem(db: Database, words: list[bytes]) -> Reply:
     """Remove members."""
-    return db.open(SortedSetRows, words[1]).discard(map(to_item, words[2:]))
+    return db.open(SortedSetRows, words[1]).discard(map(to_field, words[2:]))
 
 
 @SORTED_SETS.read("zscore", 3, "1.2.0", "fast")
@@ -94,14 +94,16 @@ def zrem(db: Database, words: list[bytes]) -> Reply:
 def zscore(db: Database, words: list[bytes]) -> Reply:
     """Return the scores of members."""
     members = db.open(SortedSetRows, words[1])
-    found: list[Reply] = [members.score(to_item(one)) for one in words[2:]]
+    found: list[Reply] = [members.score(to_field(one)) for one in words[2:]]
     return found if words[0] == b"zmscore" else found[0]
 
 
 @SORTED_SETS.read("zrank zrevrank", 3, "2.0.0", "fast")
 def zrank(db: Database, words: list[bytes]) -> Reply:
     """Return how many members come before one."""
-    return db.open(SortedSetRows, words[1]).rank(to_item(words[2]), reverse=words[0] == b"zrevrank")
+    return db.open(SortedSetRows, words[1]).rank(
+        to_field(words[2]), reverse=words[0] == b"zrevrank"
+    )
 
 
 @SORTED_SETS.read("zrandmember", -2, "6.2.0")
@@ -111,7 +113,7 @@ def zrandmember(db: Database, words: list[bytes]) -> Reply:
     found = items.sample(db, db.open(SortedSetRows, words[1]), count)
     if words[2:]:
         return _shown(found, with_scores=with_scores)
-    return from_item(found[0].name) if found else None
+    return from_field(found[0].name) if found else None
 
 
 # -- ranges --------------------------------------------------------------------------------------
@@ -160,7 +162,7 @@ def zscan(db: Database, words: list[bytes]) -> Reply:
     """Return some of the members with their scores."""
     members = db.open(SortedSetRows, words[1])
     return items.scan(
-        members, words, lambda one: [from_item(one.name), b"%.17g" % (one.score or 0)]
+        members, words, lambda one: [from_field(one.name), b"%.17g" % (one.score or 0)]
     )
 
 
@@ -176,7 +178,7 @@ def zpop(db: Database, words: list[bytes]) -> Reply:
     found = db.open(SortedSetRows, words[1]).pop(count, highest=words[0] == b"zpopmax")
     if words[2:] or not found:
         return _shown(found, with_scores=True)
-    return [from_item(found[0].name), found[0].score]
+    return [from_field(found[0].name), found[0].score]
 
 
 @SORTED_SETS.write("bzpopmin bzpopmax", -3, "5.0.0", "fast", "blocking", keys=BEFORE_TIMEOUT)
@@ -185,7 +187,7 @@ def blocking_pop(db: Database, words: list[bytes]) -> Reply:
     timeout_of(words[-1])
     for key in words[1:-1]:
         for one in db.open(SortedSetRows, key).pop(highest=words[0] == b"bzpopmax"):
-            return [key, from_item(one.name), one.score]
+            return [key, from_field(one.name), one.score]
     return NullArray()
 
 
@@ -196,7 +198,7 @@ def zmpop(db: Database, words: list[bytes]) -> Reply:
     keys, highest, count = items.multi_pop(words, b"max", b"min")
     for key in keys:
         if found := db.open(SortedSetRows, key).pop(count, highest=highest):
-            return [key, [[from_item(one.name), one.score] for one in found]]
+            return [key, [[from_field(one.name), one.score] for one in found]]
     return NullArray()
 
 

@@ -221,9 +221,9 @@ def test_numbers_of_commands_queries_answers_and_codes_do_not_change() -> None:
         for base in (commands.Command, commands.Query, commands.CommandResponse)
     }
 
-    assert [*range(1, 12), *range(13, 21)] == tags[commands.Command]  # 12 is retired.
-    assert list(range(1, 10)) == tags[commands.Query]
-    assert list(range(1, 13)) == tags[commands.CommandResponse]
+    assert [*range(1, 12), *range(13, 17)] == tags[commands.Command]  # 12 and 17 to 20 are retired.
+    assert list(range(1, 8)) == tags[commands.Query]
+    assert list(range(1, 10)) == tags[commands.CommandResponse]
     assert list(range(1, 12)) == [code.value for code in Code]
     assert b"\x94\x01\xc4\x01x\xc4\x01k\xc4\x01v" == commands.encode(MapSet(b"x", b"k", b"v"))
 
