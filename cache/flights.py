@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from cache.asyncio_cleanup import FutureWaiters, cancel_and_wait
 from cache.durations import DEFAULT, Default, parse_ttl
@@ -59,6 +59,7 @@ class Flight(Generic[V]):
     """One running load, with its number of waiters and the invalidations since it started."""
 
     __slots__ = (
+        "__weakref__",
         "has_begun",
         "has_late_caller",
         "invalidated",
@@ -121,6 +122,8 @@ class SingleFlight(Generic[V]):
 
     def __init__(self) -> None:
         self.loading: dict[Key, Flight[V]] = {}  # Loads that a caller may still join.
+        self.reserved: WeakValueDictionary[Key, Flight[V]] | None = None
+        """The results of `reserve`. None before the first, which keeps the check of each write fast."""
         self._tasks: dict[asyncio.Task[V], None] = {}  # Includes outdated loads.
         self.lock = threading.RLock()
         """Guards `loading`, and is held during `keep`. A local cache guards its entries with it, too."""
@@ -187,6 +190,20 @@ class SingleFlight(Generic[V]):
                 if is_new and not flight.task.done():
                     flight.waits.abandon()
             has_waited = True
+
+    def reserve(self, key: Key, tags: tuple[str, ...]) -> Flight[V]:
+        """Return a flight that records the writes and invalidations of `key`, but that nobody joins."""
+        if self.reserved is None:
+            self.reserved = WeakValueDictionary()
+        flight = self.reserved.get(key)
+        if flight is None or not flight.may_keep(tags):
+            self._end_reservation(key)
+            flight = self.reserved[key] = Flight(key, tags, None)
+        return flight
+
+    def _end_reservation(self, key: Key) -> None:
+        if self.reserved is not None and (flight := self.reserved.pop(key, None)):
+            flight.is_outdated = True
 
     def running(self, key: Key) -> Flight[V] | None:
         """Return the load of `key` that a call would now join, if it has already begun."""
@@ -338,6 +355,7 @@ class SingleFlight(Generic[V]):
         """Record a write of `key`. Its running load still serves its waiters, but is not stored."""
         if flight := self.loading.pop(key, None):
             flight.is_outdated = True
+        self._end_reservation(key)
 
     def outdate_current(self, key: Key) -> None:
         """Outdate the load of `key` that runs this code. Callers may still join a later load of the key."""
@@ -354,7 +372,7 @@ class SingleFlight(Generic[V]):
 
     def outdate_all(self, prefix: str = "") -> None:
         """Record a write of every key that begins with `prefix`."""
-        for key in tuple(self.loading):
+        for key in (*self.loading, *(self.reserved or ())):
             if has_prefix(key, prefix):
                 self.outdate(key)
 
@@ -379,6 +397,8 @@ class SingleFlight(Generic[V]):
                 self.outdate(key)  # New callers must not get the old value.
             else:
                 flight.invalidated.update(gone)  # The load may still add one of them.
+        for flight in tuple((self.reserved or {}).values()):
+            flight.invalidated.update(gone)
 
     async def close(self) -> None:
         """Cancel every load and wait until those of this loop have ended; idempotent."""

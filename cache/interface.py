@@ -562,6 +562,20 @@ class Cache(ABC, Generic[V]):
         """
         return await self.delete(key)
 
+    async def _reserve(self, key: Key, tags: tuple[str, ...]) -> object:
+        """Take the right to store a value of `key` later. Nobody waits for it, and it needs no release.
+
+        Returns an equal object until the key is written or one of `tags` is invalidated. The right may end
+        sooner. Returns None if this cache has no such rights.
+        """
+        return None
+
+    async def _store_reserved(
+        self, key: Key, reservation: Any, value: V, ttl: Ttl, tags: tuple[str, ...]
+    ) -> bool:
+        """Store `value` if the result of `_reserve` still holds; return whether it did."""
+        return False
+
     def _as_read(self, value: object) -> object:
         """Return `value` as a read would return it, without I/O. Raises `CodecError` like a write."""
         return value

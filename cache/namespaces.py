@@ -82,6 +82,15 @@ class NamespacedCache(Cache[V]):
     async def _invalidate_cached(self, key: Key) -> bool:
         return await self._cache._invalidate_cached(self._outer(key))
 
+    async def _reserve(self, key: Key, tags: tuple[str, ...]) -> object:
+        return await self._cache._reserve(self._outer(key), tags)
+
+    async def _store_reserved(
+        self, key: Key, reservation: Any, value: V, ttl: Ttl, tags: tuple[str, ...]
+    ) -> bool:
+        outer, own = self._outer(key), self._or_own(ttl)
+        return await self._cache._store_reserved(outer, reservation, value, own, tags)
+
     async def _site(self, key: Key, ttl: Ttl) -> Site:
         return await self._cache._site(self._outer(key), self._or_own(ttl))
 

@@ -266,6 +266,14 @@ class SyncCache(Generic[V]):
     def _invalidate_cached(self, key: Key) -> bool:
         return self._run(self._cache._invalidate_cached, key)
 
+    def _reserve(self, key: Key, tags: tuple[str, ...]) -> object:
+        return self._run(self._cache._reserve, key, check_tags(tags))
+
+    def _store_reserved(
+        self, key: Key, reservation: Any, value: V, ttl: Ttl, tags: tuple[str, ...]
+    ) -> bool:
+        return self._run(self._cache._store_reserved, key, reservation, value, ttl, tags)
+
     @overload
     def pop(self, key: Key) -> V | None: ...
     @overload

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any  # Django's connections
+from weakref import ref
 
 
 def open_transactions() -> list[Any]:
@@ -15,8 +17,11 @@ def open_transactions() -> list[Any]:
     return [one for one in connections.all(initialized_only=True) if one.in_atomic_block]
 
 
-def after_commits(connections: Sequence[Any], action: Callable[[], object]) -> None:
-    """Call `action` when all have committed. Django drops the hook of one that rolls back."""
+def after_commits(connections: Sequence[Any], action: Callable[[], object]) -> list[ref[Any]]:
+    """Call `action` when all have committed.
+
+    Returns a weak reference to each hook. Django drops a hook when its transaction or savepoint rolls back.
+    """
     left = len(connections)
 
     def count_commit() -> None:
@@ -25,7 +30,9 @@ def after_commits(connections: Sequence[Any], action: Callable[[], object]) -> N
         if not left:
             action()
 
-    for connection in connections:
-        connection.on_commit(count_commit)
+    hooks = [partial(count_commit) for _ in connections]
+    for connection, hook in zip(connections, hooks, strict=True):
+        connection.on_commit(hook)
     if not connections:
         action()
+    return [ref(hook) for hook in hooks]

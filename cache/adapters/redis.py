@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar, Unpack, cast, overload
@@ -26,18 +27,20 @@ from cache.adapters.layout import (
     name_of,
     seconds_left,
 )
-from cache.adapters.loads import Attempt, share_load
+from cache.adapters.loads import LEASE_MS, STORED, TOKEN_BYTES, Attempt, share_load
 from cache.adapters.owners import Table
 from cache.adapters.routing import Call
 from cache.adapters.scripts import (
     DELETE,
     DISCARD_LOADS,
     DROP,
+    END_LOAD,
     ENTRY,
     INCREMENT,
     INVALIDATE,
     POP,
     READ,
+    RESERVE,
     STORE,
     TOUCH,
     Script,
@@ -429,6 +432,23 @@ class RedisCache(ConnectedCache[V]):
 
         result = await share_load(session, key, load, tags=checked_tags, min_ttl=min_ttl)
         return cast(V, result.take(self._values.decode, min_ttl))
+
+    async def _reserve(self, key: Key, tags: tuple[str, ...]) -> object:
+        return await self._run(key, RESERVE, secrets.token_hex(TOKEN_BYTES), LEASE_MS, *tags)
+
+    async def _store_reserved(
+        self, key: Key, reservation: Any, value: V, ttl: Ttl, tags: tuple[str, ...]
+    ) -> bool:
+        raw, packed = (
+            self._values.encode(value, tags, key=key),
+            msgpack.packb(tags) if tags else b"",
+        )
+        is_stored = await self._run(
+            key, END_LOAD, reservation, STORED, self._ttl_word(ttl), packed, raw
+        )
+        self._outdate(key)
+        self._sets += is_stored
+        return bool(is_stored)
 
     async def _get_together(self, key: Key) -> bytes | None:
         """Read once for the tasks that call at the same time, so that they go on to join one load."""

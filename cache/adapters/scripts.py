@@ -4,7 +4,8 @@ A script stays within one hash slot, because it builds record names from the buc
 `layout.py` defines the names. The records are:
 
     \0l<name>   hash, the lease of a load: `t` its token, `w` set if a caller waits, `k<tag>` each tag of the
-                value, `x<tag>` each tag invalidated during the load
+                value, `x<tag>` each tag invalidated during the load, `p` set if it is a reservation, for
+                which nobody waits
     \0r         sorted set of the names being loaded in this bucket, by lease expiry
     \0o<name>   string, the outcome of a load for its waiters: token, one letter, payload
     \0t<tag>    sorted set of the names that have the tag, by expiry; it expires with the last of them
@@ -211,6 +212,7 @@ if least ~= 'inf' and is_present(data) then
     return {'V', redis.call('GET', data)}
   end
 end
+if redis.call('HEXISTS', lease, 'p') == 1 then redis.call('DEL', lease) end
 local holder = redis.call('HGET', lease, 't')
 if holder and holder ~= token then
   redis.call('HSET', lease, 'w', 1)
@@ -224,6 +226,23 @@ redis.call('ZREMRANGEBYSCORE', register, '-inf', now - 1000)
 redis.call('ZADD', register, now + ARGV[3], name_of(data))
 redis.call('PEXPIRE', register, ARGV[3] * 2)
 return {'Y', ''}
+""")
+
+RESERVE: Final = _script(r"""
+-- KEYS: data, lease  ARGV: base, token, lease ms, tag, …
+local lease, name, register = KEYS[2], name_of(KEYS[1]), base .. '\0r'
+local holder = redis.call('ZSCORE', register, name) and redis.call('HGET', lease, 't')
+for place = 4, #ARGV do
+  if redis.call('HEXISTS', lease, 'x' .. ARGV[place]) == 1 then holder = false end
+end
+if holder then return holder end
+redis.call('DEL', lease)
+redis.call('HSET', lease, 't', ARGV[2], 'p', 1)
+redis.call('PEXPIRE', lease, ARGV[3])
+redis.call('ZREMRANGEBYSCORE', register, '-inf', now - 1000)
+redis.call('ZADD', register, now + ARGV[3], name)
+redis.call('PEXPIRE', register, ARGV[3] * 2)
+return ARGV[2]
 """)
 
 RENEW_LOAD: Final = _script(r"""
@@ -329,6 +348,7 @@ TEXTS: Final[Mapping[str, str]] = {
         TOUCH,
         INCREMENT,
         BEGIN_LOAD,
+        RESERVE,
         RENEW_LOAD,
         END_LOAD,
         INVALIDATE,

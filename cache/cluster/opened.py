@@ -61,6 +61,8 @@ BOUND: Final = (
     "_peek",
     "_peek_again",
     "_peek_entry",
+    "_reserve",
+    "_store_reserved",
 )
 """Methods that the map's bound methods replace while the cache is open."""
 
@@ -402,6 +404,8 @@ class ClusterCache(ConnectedCache[V]):
     _peek = _after_opening(Cache._peek)
     _peek_again = _after_opening(Cache._peek_again)
     _peek_entry = _after_opening(Cache._peek_entry)
+    _reserve = _after_opening(Cache._reserve)
+    _store_reserved = _after_opening(Cache._store_reserved)
     _site = _after_opening(Cache._site)
     add = _after_opening(Cache.add)
     add_index = _after_opening(Cache.add_index)

@@ -5,6 +5,7 @@ Reloads run in a small thread pool. The cache applies its own timeouts.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -17,6 +18,7 @@ from cache.coroutines import run_at_once
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
 from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.decorator.tasks import Work
+from cache.decorator.uncommitted import Uncommitted
 from cache.durations import DEFAULT
 from cache.entries import ABSENT, CacheEntry
 from cache.errors import CodecError
@@ -24,7 +26,7 @@ from cache.flights import Loaded, SingleFlight
 from cache.forks import watch
 from cache.keys import Key, Ttl
 from cache.sharing import IMMUTABLE, private_copy
-from cache.transactions import after_commits, open_transactions
+from cache.transactions import open_transactions
 from cache.waits import detached_context
 
 REFRESH_THREADS: Final = 4
@@ -74,6 +76,7 @@ class BlockingCalls(Decisions[Future[Any]]):
         super().__init__(cache, plan, RLock())  # The lock also guards `_refreshes`.
         self._refreshes: dict[Key | None, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
+        self._uncommitted = Uncommitted(cache, self._commit_failed)
         watch(self, BlockingCalls._in_child)
 
     def _in_child(self) -> None:
@@ -88,6 +91,8 @@ class BlockingCalls(Decisions[Future[Any]]):
         key = plan.key(args, kwargs, values)
         if self._policy.is_skipping:
             return run_at_once(self._serve_skipping(Call(args, kwargs, plan.copy, key)))
+        if self._uncommitted.removals and self._uncommitted.has_changed(self._transactions(), key):
+            return run_at_once(self._serve_missing(Call(args, kwargs, plan.copy, key)))
         cache = self.cache
         try:
             if self._needs_entry:
@@ -142,33 +147,11 @@ class BlockingCalls(Decisions[Future[Any]]):
         return load.loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
-        if not (transactions := self._transactions()):
-            return self._share(load, min_ttl)
-        # The result may be rolled back, so neither the cache nor a waiting caller gets it. It cannot be
-        # stored at the commit either, because its key may have been invalidated by then.
-        value = self._load(load).value
-        later = Load(call)
-        later.is_reload = load.is_reload
-        after_commits(transactions, partial(self._share_after_commit, later, min_ttl))
-        if self.plan.root is not None:
-            with suppress(CodecError):
-                return self.plan.root._as_read(value)
-        return value
-
-    def _transactions(self) -> list[Any]:
-        return open_transactions() if self.plan.settings.on_commit else []
-
-    def _share(self, load: Load, min_ttl: float) -> Any:
+        if transactions := self._transactions():
+            return self._load_uncommitted(transactions, load, min_ttl)
         factory = CachedFactory(self._load, load)
-        ttl, tags = self._policy.row_ttl(), self.plan.tags(load.call)
-        return self.cache.get_or_set(load.call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
-
-    def _share_after_commit(self, load: Load, min_ttl: float) -> None:
-        try:
-            self._share(load, min_ttl)
-        except Exception as error:  # noqa: BLE001  # It would make a committed transaction look failed.
-            with self._lock:
-                self._policy.reload_failed(load.call.key, error)
+        ttl, tags = self._policy.row_ttl(), self.plan.tags(call)
+        return self.cache.get_or_set(call.key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
 
     async def _request(
         self,
@@ -186,6 +169,30 @@ class BlockingCalls(Decisions[Future[Any]]):
         self._flights.follow_invalidations()
         load, tags = partial(self._load, Load(call)), tuple(self.plan.tags(call))
         return self._flights.run_blocking(call.key, load, tags=tags).value
+
+    # -- inside a transaction ----------------------------------------------------------------
+
+    def _transactions(self) -> list[Any]:
+        return open_transactions() if self.plan.settings.on_commit else []
+
+    def _load_uncommitted(self, transactions: list[Any], load: Load, min_ttl: float) -> Any:
+        """Return a result that may be rolled back, and that no other caller gets before the commit."""
+        remove = partial(self._remover(), load.call.key) if min_ttl == math.inf else None
+        run = partial(self._load, load)
+        value = self._uncommitted.load(transactions, self.plan, load.call, run, remove)
+        if self.plan.root is not None:
+            with suppress(CodecError):
+                return self.plan.root._as_read(value)
+        return value
+
+    def _repeat_at_commit(
+        self, key: Key | None, method: Callable[..., object], *args: object
+    ) -> None:
+        self._uncommitted.remove_at_commit(self._transactions(), key, partial(method, *args))
+
+    def _commit_failed(self, error: Exception) -> None:
+        with self._lock:
+            self._policy.cache_failed(error)
 
     # -- in the background -------------------------------------------------------------------
 

@@ -268,7 +268,8 @@ class Decisions(ABC, Generic[Refresh]):
         """Remove the value of a call; return whether it was there."""
         key, tags = self.plan.key_for(args, kwargs), self.plan.spelling_tags(args, kwargs)
         self._flights.outdate(key)
-        remove = getattr(self.cache, "_invalidate_cached", self.cache.delete)
+        remove = self._remover()
+        self._repeat_at_commit(key, remove, key)
         was_present: bool = await self._request(None, remove, key)
         return await self._invalidate_tags(tags) > 0 or was_present
 
@@ -280,8 +281,17 @@ class Decisions(ABC, Generic[Refresh]):
         if not tags:
             return 0
         self._flights.invalidate(tags)
+        self._repeat_at_commit(None, self.cache.invalidate_tags, *tags)
         count: int = await self._request(None, self.cache.invalidate_tags, *tags)
         return count
+
+    def _remover(self) -> Any:
+        return getattr(self.cache, "_invalidate_cached", self.cache.delete)
+
+    def _repeat_at_commit(
+        self, key: Key | None, method: Callable[..., object], *args: object
+    ) -> None:
+        """Repeat the removal of `key`, or of any keys for None, when the caller's transaction commits."""
 
     async def refresh(self, args: Args, kwargs: Kwargs) -> Any:
         """Reload the value of a call and return it. Count and raise a failure of the cache."""

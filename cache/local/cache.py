@@ -297,7 +297,7 @@ class LocalCache(InProcessCache[V]):
             check_reusable(value)
         kept = self._copy_in(key, value) if self.copies_values else value
         self._store.put(key, kept, expires_at=expires_at, now=now, tags=tags)
-        if self.flights.loading:
+        if self.flights.loading or self.flights.reserved is not None:
             self.flights.outdate(key)
         if self._timer is None and (expires_at != NEVER or self._has_max_idle):
             self._schedule_sweep(now)
@@ -575,6 +575,16 @@ class LocalCache(InProcessCache[V]):
         if loaded.store and flight.may_keep(all_tags):
             with self._returning_unstored(min_ttl):
                 self._put(key, loaded.value, expires_at, now, all_tags)
+
+    async def _reserve(self, key: Key, tags: tuple[str, ...]) -> object:
+        with self._lock:
+            return self.flights.reserve(check_plain_key(key), tags)
+
+    async def _store_reserved(
+        self, key: Key, reservation: Any, value: V, ttl: Ttl, tags: tuple[str, ...]
+    ) -> bool:
+        with self._lock:
+            return reservation.may_keep(tags) and await self.set(key, value, ttl=ttl, tags=tags)
 
     def _lasts(self, key: Key, min_ttl: float, now: float) -> bool:
         """Return whether `key` has at least `min_ttl` seconds left. Always False for `math.inf`."""

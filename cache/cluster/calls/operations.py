@@ -28,6 +28,7 @@ CallerOperation = (
     (entries.Get | entries.Renew | entries.Touch | entries.Forget | entries.Put | entries.PutIf)
     | (entries.Remove | entries.Increment | entries.Edits | entries.Removals | limits.Hit)
     | (processors.Swap | loads.BeginLoad | loads.BeginOwnLoad | loads.EndLoad)
+    | (loads.Reserve | loads.StoreReserved)
     | (locks.Acquire | locks.RenewLock | locks.Release | locks.IsLocked)
     | (all_keys.Scan | all_keys.Size | all_keys.Clear | all_keys.Invalidate)
     | (eviction.Purge | eviction.Count | events.Follow | events.Unfollow | events.ReadChanges)

@@ -12,7 +12,7 @@ from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError
 from cache.features.entries.reads import Reads
 from cache.features.loads.loader import Loader, Made
-from cache.features.loads.operations import BeginLoad, BeginOwnLoad
+from cache.features.loads.operations import BeginLoad, BeginOwnLoad, Reserve, StoreReserved
 from cache.flights import Factory, Loaded, check_factory
 from cache.interface import V
 from cache.keys import Key, Ttl, check_tags
@@ -77,6 +77,21 @@ class Loads(Reads[V]):
                 encoded = found
                 value = self._decoded(encoded, ABSENT)
         return value  # type: ignore[no-any-return]
+
+    async def _reserve(self, key: Key, tags: tuple[str, ...]) -> object:
+        if await self._find_database() is not None:  # The value could hide a row.
+            return None
+        right = self._backend.random.getrandbits(63) | 1
+        return await self._backend.run(Reserve(self._at(key), right, tags))
+
+    async def _store_reserved(
+        self, key: Key, reservation: Any, value: V, ttl: Ttl, tags: tuple[str, ...]
+    ) -> bool:
+        at, encoded, seconds = self._at(key), self._encode(key, value), self._seconds(ttl)
+        store = StoreReserved(at, reservation, 0, encoded, seconds, tags, stores=True)
+        is_stored = await self._backend.run(store)
+        self._sets += is_stored
+        return is_stored
 
     async def _row_for_factory(
         self, at: At, seconds: float | None, tags: tuple[str, ...]

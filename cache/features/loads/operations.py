@@ -23,6 +23,9 @@ LEASE: Final = 30.0
 RIGHT_SECONDS: Final = 86_400.0
 """Seconds after which a load's record is removed, because its process may have died."""
 
+RESERVATION_SECONDS: Final = 300.0
+"""The lifetime of a record that `Reserve` makes. Nobody removes it after a rollback."""
+
 OUTCOME_SECONDS: Final = 5.0
 """The lifetime of errors and unstored values, which waiting processes fetch."""
 
@@ -152,6 +155,32 @@ class EndLoad(Operation[bool], frozen=True):
                     deadline=now + OUTCOME_SECONDS,
                 )
         return is_current
+
+
+class Reserve(Operation[int], frozen=True):
+    """Returns the key's right to store. A new one has no lease, so nobody waits for it."""
+
+    is_edit = True  # As `BeginOwnLoad`.
+
+    right: int
+    tags: tuple[str, ...] = ()
+
+    def apply(self, rows: Rows, now: float) -> int:
+        name, key, _ = self.at
+        load = _running(rows, self.at, now)
+        if load is None or _is_invalidated(rows, name, load, load.tags + self.tags):
+            load = Load(self.right, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
+            rows.watch(self.at)
+            rows.records.put(LOADS + name, key, encode(load), deadline=now + RESERVATION_SECONDS)
+        return load.right
+
+
+class StoreReserved(EndLoad, frozen=True):
+    """Ends a load that `Reserve` began. Returns whether its right still held."""
+
+    def apply(self, rows: Rows, now: float) -> bool:
+        load = _running(rows, self.at, now)
+        return load is not None and load.right == self.right and EndLoad.apply(self, rows, now)
 
 
 def note_invalidation(rows: Rows, name: str, tags: Iterable[str], now: float) -> None:

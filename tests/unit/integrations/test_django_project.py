@@ -64,3 +64,27 @@ def test_a_script_that_starts_the_runner_leaves_the_cache_of_the_site_alone(tmp_
 
         assert "Ran 1 test" in done.stderr
         assert 1 == site.get(":1:live")
+
+
+@pytest.mark.parametrize(
+    "kind", ["local", "host", "node", pytest.param("redis", marks=pytest.mark.redis)]
+)
+def test_cached_functions_follow_transactions(tmp_path, redis_servers, kind):
+    urls = {
+        "local": "local://",
+        "host": f"cluster://siblings/site?directory={tmp_path}/site",
+        "node": "cluster://127.0.0.1:0/site",
+    }
+    url = urls.get(kind) or redis_servers.single().url
+    env = {"DJANGO_SETTINGS_MODULE": f"{SITE}.settings", "SITE_URL": url, "START_METHOD": ""}
+    done = subprocess.run(
+        [sys.executable, "-m", "django", "test", f"{SITE}.transaction_cases"],
+        cwd=Path(__file__).parents[3],
+        env=os.environ | env | {"CACHE_TEST_DIRECTORY": "off"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert 0 == done.returncode, done.stderr
+    assert "Ran 0" not in done.stderr

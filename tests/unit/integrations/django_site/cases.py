@@ -3,17 +3,14 @@
 import os
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 from asgiref.testing import ApplicationCommunicator
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 from django.core.cache import cache, caches
-from django.db import connection, transaction
 from django.test import SimpleTestCase, TransactionTestCase
 
-from cache import SyncCache, cached
+from cache import SyncCache
 
 shop = SyncCache.shared(settings.URL)
 
@@ -60,58 +57,3 @@ class Consumers(TransactionTestCase):
             assert "hello" == (await socket.receive_output(60))["text"]
             await socket.send_input({"type": "websocket.disconnect", "code": 1000})
             await socket.wait(60)
-
-
-def run(statement):
-    with connection.cursor() as cursor:
-        cursor.execute(statement)
-        return cursor.fetchone()
-
-
-@cached(shop, key="price")
-def price():
-    return run("SELECT price FROM item")[0]
-
-
-@cached(shop, key="rate", on_commit=False)
-def rate():
-    return 1
-
-
-class Transactions(TransactionTestCase):
-    def setUp(self):
-        run("CREATE TABLE item AS SELECT 1 AS price")
-        self.addCleanup(run, "DROP TABLE IF EXISTS item")
-        price.invalidate()
-
-    def test_a_rolled_back_result_reaches_nobody_else(self):
-        for call in (price, price.refresh):
-            with suppress(KeyError), transaction.atomic(), ThreadPoolExecutor() as other:
-                run("UPDATE item SET price = 2")
-                assert 2 == call()
-                assert other.submit(shop.get, "price").result() != 2
-                raise KeyError
-            assert 1 == price()
-
-    def test_the_commit_fills_the_cache_with_what_was_committed(self):
-        with transaction.atomic():
-            assert 1 == price()
-            run("UPDATE item SET price = 3")
-        assert 3 == shop.get("price")
-
-    def test_a_refresh_takes_effect_at_the_commit(self):
-        assert 1 == price()
-        with transaction.atomic():
-            run("UPDATE item SET price = 3")
-            assert (3, 1) == (price.refresh(), shop.get("price"))
-        assert 3 == shop.get("price")
-
-    def test_a_failed_load_does_not_fail_the_commit(self):
-        with self.assertLogs("cache", "DEBUG"), transaction.atomic():
-            price()
-            run("DROP TABLE item")
-        assert not shop.exists("price")
-
-    def test_a_function_may_store_at_once(self):
-        with transaction.atomic():
-            assert rate() == shop.get("rate")

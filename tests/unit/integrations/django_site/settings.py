@@ -10,7 +10,10 @@ CACHES = {"default": {"BACKEND": "cache.integrations.django.Cache", "LOCATION": 
 CHANNEL_LAYERS = {
     "default": {"BACKEND": "cache.integrations.channels.Layer", "CONFIG": {"url": URL}}
 }
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+DATABASES = {
+    name: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+    for name in ("default", "other")
+}
 USE_TZ = True
 
 SyncCache.open(URL).set("early", 1)
