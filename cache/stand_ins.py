@@ -81,7 +81,8 @@ def _is_runner_active() -> bool:
 
 def _worker() -> str | None:
     if not any(argument.startswith("--parallel") for argument in sys.argv):
-        return os.environ.get("PYTEST_XDIST_WORKER")
+        # A process that a test starts inherits the variable, and the folder with it.
+        return os.environ.get("PYTEST_XDIST_WORKER") if "xdist" in sys.modules else None
     from multiprocessing import current_process
 
     name = current_process().name
