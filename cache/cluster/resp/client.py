@@ -132,6 +132,8 @@ class Client:
         """Whether the client or the port has ended the connection, so that no pop may wait."""
         self.is_blocked = False
         """Whether a blocking command waits between two looks, so that it can be cancelled."""
+        self.on_block: Callable[[], None] = lambda: None
+        """Tells the connection that `is_blocked` has become true."""
         self.reset()
 
     def hang_up(self, reason: str) -> None:

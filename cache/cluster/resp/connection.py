@@ -40,7 +40,7 @@ BROWSER_WORDS: Final = (b"post", b"host:")
 """First words of lines that only an HTTP client sends."""
 
 UNREAD_BYTES_MAX: Final = 64 * 1024
-"""Bytes received behind a running command, above which reading pauses."""
+"""Bytes received behind a running command, above which reading pauses, unless that command blocks."""
 
 UNAUTHENTICATED_BYTES_MAX: Final = 32 * 1024
 """Bytes that a client may send before it authenticates: twice the longest password."""
@@ -139,6 +139,7 @@ class RespConnection(asyncio.Protocol):
         self.client = Client(self._shared, self._number, f"{host}:{port}", self.push)
         self.client.waiting_bytes = self.held_bytes
         self.client.charge = partial(self._turns.charge, self)
+        self.client.on_block = self._regulate
         self._shared.clients[self._number] = self.client
 
     def _find_place(self) -> bool:
@@ -210,7 +211,11 @@ class RespConnection(asyncio.Protocol):
     def is_awaited(self) -> bool:
         """Return whether this member waits for the client to send or to read."""
         is_receiving = self._reading and self._task is None and not self._awaits_turn
-        return is_receiving or self._ended or self._unsent_bytes() >= PROGRESS_BYTES
+        is_slow = self._ended or self._unsent_bytes() >= PROGRESS_BYTES
+        return is_receiving or is_slow or self._is_blocked()
+
+    def _is_blocked(self) -> bool:
+        return not self._ended and self.client.is_blocked
 
     def proceed(self) -> None:
         """Repeat the deferred command and resume reading, if the buffers have free space."""
@@ -458,7 +463,14 @@ class RespConnection(asyncio.Protocol):
             return
         unread = self._backlog.count(self) - self._words_bytes
         busy = self._writable and self._is_behind()
-        wanted = unread <= UNREAD_BYTES_MAX or (not busy and self._backlog.admit(self))
+        if unread > UNREAD_BYTES_MAX and self._is_blocked():
+            # A pause would hide the client's EOF, and its pop would take an item for nobody.
+            wanted = unread <= self._limits.resp_query_bytes_max and self._backlog.admit(self)
+            if not wanted:
+                self.client.is_leaving = True
+                self.drop("it sent too much behind a blocking command; await that command's reply")
+        else:
+            wanted = unread <= UNREAD_BYTES_MAX or (not busy and self._backlog.admit(self))
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
             self._reading = wanted
             (self.stream.resume_reading if wanted else self.stream.pause_reading)()

@@ -1,4 +1,4 @@
-"""Runs a client's script in Lua 5.1, as Redis does, through lupa. `sandbox.lua` is the other half.
+"""Runs a client's script in Lua 5.1, as Redis does, through lupa. The `.lua` files are the other half.
 
 Each run has its own interpreter, so no script leaves anything for another. Only plain data crosses over.
 """
@@ -8,6 +8,8 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import math
+import re
 import time
 from collections.abc import Callable
 from importlib import import_module, resources
@@ -34,6 +36,12 @@ MEMORY_BYTES_MAX: Final = 64 << 20
 DEPTH_MAX: Final = 64
 """Levels of tables in a reply, or in what a script encodes."""
 
+FLAGS: Final = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
+"""The flags of a script's first line. Only `no-writes` has an effect."""
+
+RESP3_FIELDS: Final = (b"double", b"map", b"set", b"big_number", b"verbatim_string")
+"""The fields by which a table stands for a type of RESP3."""
+
 NO_LUA: Final = "ERR scripts need Lua; install it on every member: pip install 'cachegrid[lua]'"
 
 
@@ -44,7 +52,19 @@ def digest(script: bytes) -> bytes:
 
 def check(script: bytes) -> None:
     """Raise `CommandError` unless a script compiles."""
+    flags_of(script)
     ScriptRun(lambda words: None, SECONDS_MAX).run(script, None, None)
+
+
+def flags_of(script: bytes) -> set[bytes]:
+    """Return the flags of a first line such as `#!lua flags=no-writes`, or raise `CommandError`."""
+    if not script.startswith(b"#!"):
+        return set()
+    line = re.match(rb"#!lua(?:[ \t]+flags=(\S*))?[ \t\r]*\n", script)
+    if line is None or not (flags := set((line[1] or b"").split(b",")) - {b""}) <= FLAGS:
+        known = b",".join(sorted(FLAGS)).decode()
+        raise CommandError(f"ERR invalid shebang; use '#!lua', or that with some of flags={known}")
+    return flags
 
 
 def _lupa() -> Any:
@@ -55,8 +75,8 @@ def _lupa() -> Any:
 
 
 @functools.cache
-def _sandbox() -> bytes:
-    return resources.files(__package__).joinpath("sandbox.lua").read_bytes()
+def _source(name: str) -> bytes:
+    return resources.files(__package__).joinpath(name).read_bytes()
 
 
 def _no_attribute(*_: object) -> None:
@@ -105,7 +125,10 @@ class ScriptRun:
             given = [
                 None if one is None else self._lua.table_from(one) for one in (keys, arguments)
             ]
-            status, result = self._lua.execute(_sandbox(), self._serve, self._box, script, *given)
+            steps_of = self._lua.execute(_source("matching.lua"))
+            status, result = self._lua.execute(
+                _source("sandbox.lua"), self._serve, self._box, steps_of, script, *given
+            )
             self._lua.set_max_memory(0)
             if self._fatal is not None:
                 raise self._fatal
@@ -137,7 +160,9 @@ class ScriptRun:
             self._size = 0
             try:
                 self._box[1], self._box[2] = self._answer(what, values), None
-            except (CommandError, ValueError, TypeError, OverflowError, RecursionError) as error:
+            except (RecursionError, msgpack.StackError):
+                raise _too_deep() from None
+            except (CommandError, ValueError, TypeError, OverflowError) as error:
                 if isinstance(error, CacheError):
                     raise
                 self._box[1], self._box[2] = None, str(error).encode()
@@ -169,11 +194,13 @@ class ScriptRun:
                 packer = msgpack.Packer(unicode_errors="surrogateescape")
                 return b"".join(packer.pack(self._plain(one, None, 0)) for one in values)
             case b"unpack":
-                reader = msgpack.Unpacker(
-                    raw=True, strict_map_key=False, max_buffer_size=len(values[0]) + 1
+                found = _unpack(values[0])
+                return self._table([len(found), *found], None)
+            case b"slow pattern":
+                raise CodecError(
+                    "the script matches a pattern that may take too long on its subject; begin it"
+                    " with ^, repeat narrower classes than '.', or match a shorter text"
                 )
-                reader.feed(values[0])
-                return self._table(list(reader), None)
             case _:
                 return None
 
@@ -200,7 +227,7 @@ class ScriptRun:
         if self._size > MEMORY_BYTES_MAX:
             raise _too_large()
         if depth > DEPTH_MAX:
-            raise CommandError("ERR reached lua stack limit")
+            raise _too_deep()
 
     def _reply(self, value: Any, depth: int) -> Reply:
         self._count(value, depth)
@@ -210,11 +237,16 @@ class ScriptRun:
             return int(value) if INT64_MIN <= value <= INT64_MAX else INT64_MIN
         if self._lupa.lua_type(value) != "table":
             return value if isinstance(value, bytes) else None
-        fields = dict(value.items())  # Indexing would run the script's metamethods.
+        # Indexing would run the script's metamethods. Python takes the key `true` for 1.
+        fields = {key: one for key, one in value.items() if key is not True}
         if isinstance(text := fields.get(b"err"), bytes):
             return ErrorReply(text.decode(errors="replace"))
         if isinstance(text := fields.get(b"ok"), bytes):
             return SimpleString(text.replace(b"\r", b" ").replace(b"\n", b" "))
+        if name := next((one for one in RESP3_FIELDS if one in fields), None):
+            raise CodecError(
+                f"the script returns {{{name.decode()}=...}}, a type of RESP3; return a string or an array"
+            )
         items: list[Reply] = []
         while len(items) + 1 in fields:
             items.append(self._reply(fields[len(items) + 1], depth + 1))
@@ -233,12 +265,12 @@ class ScriptRun:
             if not is_null or is_null(value):
                 return None
             raise CommandError("Cannot serialise this type")
-        fields = {key: self._plain(one, is_null, depth + 1) for key, one in value.items()}
-        if (fields or not is_null) and fields.keys() == set(range(1, len(fields) + 1)):
+        fields = {_key(key): self._plain(one, is_null, depth + 1) for key, one in value.items()}
+        if is_null:
+            return _for_json(fields)
+        if fields.keys() == set(range(1, len(fields) + 1)):
             return [fields[index + 1] for index in range(len(fields))]
-        if not is_null:
-            return {self._plain(key, None, depth + 1): one for key, one in fields.items()}
-        return {_words([key])[0].decode(errors="surrogateescape"): fields[key] for key in fields}
+        return {self._plain(key, None, depth + 1): one for key, one in fields.items()}
 
     def _table(self, plain: object, null: Any) -> Any:
         """Convert a value for `cjson.decode` or `cmsgpack.unpack`."""
@@ -253,10 +285,45 @@ class ScriptRun:
             case dict():
                 items = plain.items()
                 return self._lua.table_from(
-                    {self._table(k, null): self._table(v, null) for k, v in items}
+                    {self._table(_key(k), null): self._table(v, null) for k, v in items}
                 )
             case _:
                 return plain if isinstance(plain, bool | bytes) else float(str(plain))
+
+
+def _key(key: Any) -> Any:
+    if type(key) not in (bytes, str, int, float) or (type(key) is float and math.isnan(key)):
+        raise CommandError("table key must be a number or string")
+    return key
+
+
+def _for_json(fields: dict[Any, object]) -> object:
+    """Return a table as an array or an object, by the rules of Lua CJSON."""
+    if fields and all(not isinstance(key, bytes) and key >= 1 and key % 1 == 0 for key in fields):
+        if (length := int(max(fields))) > max(10, 2 * len(fields)):
+            raise CommandError("Cannot serialise table: excessively sparse array")
+        return [fields.get(index + 1) for index in range(length)]
+    named = {
+        key.decode(errors="surrogateescape") if isinstance(key, bytes) else f"{key:.14g}": one
+        for key, one in fields.items()
+    }
+    if len(named) < len(fields):
+        raise CommandError("Cannot serialise table: two keys have the same text")
+    return named
+
+
+def _unpack(data: bytes) -> list[object]:
+    reader = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=len(data) + 1)
+    reader.feed(data)
+    found = []
+    try:
+        while reader.tell() < len(data):
+            found.append(reader.unpack())
+    except msgpack.OutOfData:
+        raise CommandError("Missing bytes in input.") from None
+    except msgpack.FormatError:
+        raise CommandError("Bad data format in input.") from None
+    return found
 
 
 def _words(values: Any) -> list[bytes]:
@@ -265,6 +332,10 @@ def _words(values: Any) -> list[bytes]:
     if not all(type(one) in (bytes, int, float) for one in values):
         raise CommandError("ERR Lua redis lib command arguments must be strings or integers")
     return [one if isinstance(one, bytes) else b"%.17g" % one for one in values]
+
+
+def _too_deep() -> CodecError:
+    return CodecError(f"the script nests tables over {DEPTH_MAX} levels deep; flatten them")
 
 
 def _too_large() -> CodecError:

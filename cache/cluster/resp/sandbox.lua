@@ -1,5 +1,6 @@
 -- Runs one script with only the names that Redis gives it. Returns a status and a value; see lua.py.
-local serve, box, source, keys, arguments = ...
+local serve, box, steps_of, source, keys, arguments = ...
+local gsub = string.gsub
 local is_over, lacks_memory = false, false
 
 local function ask(...)
@@ -37,6 +38,23 @@ local function try_command(...)
   return reply
 end
 
+-- The steps of one pattern match: well under a second's worth, and those that merit a look at the time.
+local STEPS_MAX, MANY_STEPS = 2e8, 1e6
+
+local function as_text(value) return type(value) == "number" and tostring(value) or value end
+
+for _, name in ipairs({ "find", "match", "gmatch", "gfind", "gsub" }) do
+  local search = string[name]
+  string[name] = search and function(subject, pattern, ...)
+    subject, pattern = as_text(subject), as_text(pattern)
+    if type(subject) == "string" and type(pattern) == "string" then
+      local steps = steps_of(STEPS_MAX, name, subject, pattern, ...)
+      if steps > MANY_STEPS then ask(steps > STEPS_MAX and "slow pattern" or "tick") end
+    end
+    return search(subject, pattern, ...)
+  end
+end
+
 local null = newproxy()
 local function is_null(value) return rawequal(value, null) end
 
@@ -62,7 +80,10 @@ local names = {
   },
   cmsgpack = {
     pack = function(...) return (must("pack", ...)) end,
-    unpack = function(text) return unpack((must("unpack", tostring(text)))) end,
+    unpack = function(text)
+      local counted = must("unpack", tostring(text)) -- A nil would hide the length.
+      return unpack(counted, 2, counted[1] + 1)
+    end,
   },
   redis = {
     call = function(...)
@@ -90,7 +111,7 @@ setmetatable(names, {
 
 -- Lua does not verify bytecode, so only text is loaded.
 if source:byte(1) == 27 then return "syntax", "user_script: bytecode is not accepted" end
-local body, failure = loadstring((source:gsub("^#!lua[^\n]*", "")), "@user_script")
+local body, failure = loadstring((gsub(source, "^#!lua[^\n]*", "")), "@user_script")
 if not body then return "syntax", failure end
 if not keys then return "ok", nil end
 setfenv(body, names)

@@ -116,17 +116,6 @@ class CollectionRows:
         items, (_, rest) = self._items.page(self._id, first, limit, bytes_max)
         return items, rest
 
-    def scan(self, cursor: int, count: int) -> tuple[int, list[Item]]:
-        """Return the next cursor of 64 bits, and at least `count` items. 0 begins and ends a scan.
-
-        A cursor is the start of a name, so a page has all names that share their first eight bytes.
-        """
-        first = cursor.to_bytes(8).rstrip(b"\0")
-        last = self._items.select(self._id, (first, None), offset=count - 1, limit=2)
-        cursor = (_number(last[0].name) + 1) % (1 << 64) if len(last) == 2 else 0
-        end = cursor.to_bytes(8).rstrip(b"\0") or None
-        return cursor, self._items.select(self._id, (first, end))
-
     def sample(self, count: int, seed: int, *, repeats: bool = False) -> list[Item]:
         """Return `count` random items. Without `repeats` they differ, so there may be fewer."""
         if not self:

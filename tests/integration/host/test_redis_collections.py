@@ -2,6 +2,7 @@
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from random import Random
 from unittest.mock import patch
 
@@ -100,6 +101,14 @@ async def test_scripts_are_answered_as_by_redis(served):
         "redis.call('hset', 'h', 'a', 1e15) return redis.call('hgetall', 'h')",
         "return {cmsgpack.pack({1, 'a', {}, {b=0.1}}, 300), cmsgpack.unpack(cmsgpack.pack({ARGV[1]}, 2))}",
         "return redis.pcall('lpush', 'h', 1)",
+        "local a, b, c = cmsgpack.unpack(cmsgpack.pack(1, nil, 3)) return {a, type(b), c}",
+        "return {cjson.encode({[1]=1, [3]=3}), cjson.encode({[0.1]=1}), cjson.encode({[0]=1})}",
+        "return {[true]=1}",
+        "#!lua flags=no-writes,allow-stale\nreturn redis.call('get', 'no')",
+        "return {('a=1'):match('(.*)=(.*)'), string.find(123, 2), ('a.b'):find('.', 1, true)}",
+        "return {('f(a(b)) [x]'):gsub('%b()%s*[]%[]-%f[%w](%w)', '<%1>')}",
+        "local n = 0 for _ in ('ab=12,'):rep(9999):gmatch('(%a+)=(%d+),') do n = n + 1 end return n",
+        "return #(' a'):rep(50000):match('^%s*(.-)%s*$')",
         "return {pcall(redis.call, 'lpush', 'h', 1)}",
         'return cjson.encode({cjson.decode(\'{"a":[1,null,2.5,"x/y",true]}\'), 7})',
         "return {redis.sha1hex(''), tostring(3 / 1), redis.status_reply('a'), redis.call('keys', 'h*')}",
@@ -141,9 +150,10 @@ def test_a_blocked_read_of_a_stream_gets_only_new_entries(client):
         assert [[b"log", [(new, {b"n": b"2"})]]] == read.result()
 
 
-def test_a_blocked_client_that_has_left_takes_nothing(client, port):
+@pytest.mark.parametrize("size", [0, 70_000, 1_000_000])
+def test_a_blocked_client_that_has_left_takes_nothing(client, port, size):
     leaver = redis.Connection(host="127.0.0.1", port=port)
-    leaver.send_command("BLPOP", "jobs", 0)
+    leaver.send_packed_command([encode(b"BLPOP", b"jobs", b"0") + encode(b"ECHO", b"x" * size)])
     until(lambda: blocked(client))
 
     leaver.disconnect()
@@ -151,6 +161,87 @@ def test_a_blocked_client_that_has_left_takes_nothing(client, port):
     client.rpush("jobs", "a")
 
     assert [b"a"] == client.lrange("jobs", 0, -1)
+
+
+async def test_a_blocked_client_may_send_only_so_much(served):
+    async with (
+        cache.open(
+            served + "&limits.resp_query_bytes_max=1MiB&limits.value_bytes_max=512KiB"
+        ) as opened,
+        RawClient(opened.node.resp_address) as raw,
+    ):
+        with suppress(ConnectionError):
+            await raw.send(encode(b"BLPOP", b"jobs", b"0") + encode(b"ECHO", b"x" * 1000) * 1100)
+
+            assert b"" == await raw.end()
+
+
+@pytest.mark.parametrize(
+    ("waiting", "adding"),
+    [
+        ("BLPOP p q 0", "RPUSH q item"),
+        ("BLMPOP 0 2 p q LEFT COUNT 2", "RPUSH q item"),
+        ("BZPOPMIN p q 0", "ZADD q 1 item"),
+        ("XREAD BLOCK 0 STREAMS p q 0 0", "XADD q * item 1"),
+    ],
+)
+def test_a_wait_passes_over_a_key_that_became_a_string(client, port, waiting, adding):
+    waiter = redis.Connection(host="127.0.0.1", port=port, socket_timeout=30)
+    waiter.send_command(*waiting.split())
+    until(lambda: blocked(client))
+
+    client.set("p", 1)
+    client.execute_command(*adding.split())
+
+    assert "item" in str(waiter.read_response())
+    waiter.disconnect()
+
+
+def test_a_blocked_move_reports_only_the_type_of_its_target(client):
+    with ThreadPoolExecutor() as pool:
+        move = pool.submit(client.blmove, "from", "to", 0)
+        until(lambda: blocked(client))
+
+        client.set("to", 1)
+        client.rpush("from", "a")
+
+        with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+            move.result()
+    assert 1 == client.llen("from")
+
+
+@pytest.mark.parametrize("prefix", [b"session:user:", b"x" * 2000], ids=["short", "long"])
+def test_a_scan_pages_through_names_with_one_prefix(client, prefix):
+    names = [b"%b%02d" % (prefix, number) for number in range(35)]
+    client.hset("h", mapping=dict.fromkeys(names, 1))
+    client.sadd("s", *names)
+    client.zadd("z", dict.fromkeys(names, 1))
+
+    for key, scan, remove in (
+        ("h", client.hscan, client.hdel),
+        ("s", client.sscan, client.srem),
+        ("z", client.zscan, client.zrem),
+    ):
+        cursor, pages = None, []
+        while cursor != 0:
+            cursor, page = scan(key, cursor or 0, count=10)
+            pages.append([one[0] if key == "z" else one for one in page])
+            remove(key, pages[-1][0])
+
+        assert [names[:10], names[10:20], names[20:30], names[30:]] == pages
+
+
+async def test_a_renamed_or_copied_value_keeps_its_tags(served):
+    async with cache.open(served) as opened, RawClient(opened.node.resp_address) as raw:
+        first, second = opened.node.map("resp:0"), opened.node.map("resp:1")
+        await first.set("a", b"1", tags=["news"])
+        for command in (b"RENAME a b", b"COPY b c", b"COPY b d DB 1"):
+            await raw.ask(*command.split())
+        assert (2, 1) == (await first.size(), await second.size())
+
+        await first.invalidate_tags("news"), await second.invalidate_tags("news")
+
+        assert (0, 0) == (await first.size(), await second.size())
 
 
 def test_a_collection_is_copied_to_another_database(client, port):
@@ -214,6 +305,16 @@ async def test_a_write_with_an_unknown_outcome_closes_the_connection(served, cou
     [
         ("while true do pcall(function() while true do end end) end", "ran for over"),
         ("local f = function() while true do end end xpcall(f, f)", "ran for over"),
+        ("local t = {} for i = 1, 70 do t = {t} end return t", "nests tables"),
+        ("pcall(cjson.decode, ('['):rep(1e5))", "nests tables"),
+        ("return {double=1.5}", "returns {double"),
+        ("return {{map={a=1}}}", "returns {map"),
+        ("pcall(string.find, ('a'):rep(3000), '(.*)a(.*)a(.*)b')", "matches a pattern"),
+        ("return ('x'):rep(30000):match('(.*)=(.*)')", "matches a pattern"),
+        ("return ('a'):rep(40):gsub(('a?'):rep(40) .. 'b', '')", "matches a pattern"),
+        ("return ('('):rep(1e5):gmatch('%b()')()", "matches a pattern"),
+        ("return (''):find(('a*'):rep(1e6))", "matches a pattern"),
+        ("return ('a'):rep(4e6):find(('a'):rep(2e6) .. 'b', 1, true)", "matches a pattern"),
         ("pcall(string.rep, 'x', 2^28)", "needs over"),
         (
             "local s, t = string.rep('x', 2^20), {} for i = 1, 99 do t[i] = s end return t",
@@ -228,6 +329,23 @@ def test_a_script_that_exceeds_a_limit_changes_nothing(client, script, error):
     assert not client.exists("a")
 
 
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [
+        (r"return cmsgpack.unpack('\146\1')", "Missing bytes"),
+        (r"return cmsgpack.unpack('\129\192\1')", "number or string"),
+        ("return cjson.encode({[true]=1})", "number or string"),
+        ("return cjson.encode({[99]=1})", "sparse array"),
+        ("return cjson.encode({1, ['1']=2})", "same text"),
+        ("#!lua flags=no-writes\nreturn redis.call('set', 'a', 1)", "read-only"),
+        ("#!lua flags=no-write\nreturn 1", "shebang"),
+    ],
+)
+def test_a_script_gets_an_error_instead_of_a_wrong_result(client, script, error):
+    with pytest.raises(redis.ResponseError, match=error):
+        client.eval(script, 0)
+
+
 def test_a_script_reaches_only_the_keys(client):
     for name in ("os", "io", "python", "debug", "require", "loadstring", "getfenv", "coroutine"):
         with pytest.raises(redis.ResponseError, match="nonexistent global"):
@@ -236,7 +354,7 @@ def test_a_script_reaches_only_the_keys(client):
         "\x1bLua": "bytecode",
         "return redis.call('flushall')": "Unknown Redis command",
         "return redis.call('eval', 'return 1', 0)": "Unknown Redis command",
-        "local t = {} t[1] = t return t": "stack limit",
+        "local t = {} t[1] = t return t": "nests tables",
     }.items():
         with pytest.raises(redis.ResponseError, match=error):
             client.eval(script, 0)

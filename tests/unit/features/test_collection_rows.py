@@ -88,9 +88,9 @@ def test_a_sorted_set_is_like_a_sorted_list(rows, seed):
 def test_a_scan_returns_each_item_once(rows, count):
     held = HashRows(rows, AT, NOW)
     held.put(dict.fromkeys(NAMES, b"value"))
-    cursor, found = held.scan(0, count)
-    while cursor:
-        cursor, more = held.scan(cursor, count)
+    found, first = [], b""
+    while first is not None:
+        more, first = held.page(first, count, 1 << 20)
         found += more
     assert [one.name for one in found] == sorted(NAMES)
 

@@ -15,13 +15,14 @@ from cache.cluster.resp.data.table import COMMANDS
 from cache.cluster.resp.replies import Encoded, NullArray, Reply, Several
 from cache.cluster.resp.running import run_commands, run_for_each
 from cache.cluster.resp.transaction import SlotCommands
-from cache.cluster.resp.values import as_text, text_of, to_key
+from cache.cluster.resp.values import WRONG_TYPE, as_text, text_of, to_key
 from cache.entries import ABSENT, UNKNOWN
 
 LOOK_INTERVAL: Final = 1.0
 """Seconds after which a blocked command looks again without a signal, as after a move of the store."""
 
 _NULLS: Final = (Encoded(b"_\r\n"), Encoded(b"$-1\r\n"), Encoded(b"*-1\r\n"))
+_WRONG_TYPE: Final = Encoded(f"-{WRONG_TYPE}\r\n".encode())
 _ROWS: Final = {row.name: row for row in COMMANDS}
 
 
@@ -56,8 +57,10 @@ async def copy(client: Client, words: list[bytes]) -> Reply:
     (dumped,) = await run_for_each(client, b"step.dump", [source])
     if not isinstance(dumped, Encoded) or dumped.data.startswith(b"-"):
         return dumped
-    restore = [b"step.restore", target, _content(dumped), b"1" * replaces]
-    of = None if database is None else client.shared.map(database)
+    of = client.map if database is None else client.shared.map(database)
+    has_store = client.shared.keyspace.has_store
+    with_tags = not (await has_store(client.map) or await has_store(of))  # See `stored.py`.
+    restore = [b"step.restore", target, _content(dumped), b"1" * replaces, b"1" * with_tags]
     return (await run_commands(client, SlotCommands({target: None}, [restore]), of=of) or [0])[0]
 
 
@@ -87,21 +90,47 @@ async def _block(client: Client, row: RespCommand, words: list[bytes], seconds: 
     keyspace = client.shared.keyspace
     backend, places = keyspace.backend, [keyspace.at(client.map, key) for key in row.keys_of(words)]
     deadline = backend.monotonic() + seconds
+    look = run_alone
     while True:
         marks = backend.marks(*places)
-        if (reply := await run_alone(client, row, words)) not in _NULLS:
+        if (reply := await look(client, row, words)) not in _NULLS:
             return reply
+        look = _look_again
         if (left := deadline - backend.monotonic()) <= 0:
             return NullArray()
         if not client.is_leaving:
             client.is_blocked = True
             try:
+                client.on_block()
                 await backend.wait(marks, min(left, LOOK_INTERVAL))
             finally:
                 client.is_blocked = False
         if client.is_leaving:
             client.closing = True
             return Several(())
+
+
+async def _look_again(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+    """Run a command that has waited. A key that got another type meanwhile counts as empty."""
+    if (reply := await run_alone(client, row, words)) != _WRONG_TYPE:
+        return reply
+    if row.name in ("blmove", "brpoplpush"):  # The target's type counts once there is an element.
+        (length,) = await run_for_each(client, b"llen", words[1:2])
+        is_ready = isinstance(length, int) and length > 0
+        return await run_alone(client, row, words) if is_ready else _NULLS[0]
+    for single in _for_each_key(row, words):
+        if (reply := await run_alone(client, row, single)) not in (*_NULLS, _WRONG_TYPE):
+            return reply
+    return _NULLS[0]
+
+
+def _for_each_key(row: RespCommand, words: list[bytes]) -> list[list[bytes]]:
+    count = len(keys := row.keys_of(words))
+    if row.name == "xread":
+        return [[*words[: -2 * count], *one] for one in zip(keys, words[-count:], strict=True)]
+    if "mpop" in row.name:
+        return [[*words[:2], b"1", key, *words[3 + count :]] for key in keys]
+    return [[words[0], key, words[-1]] for key in keys]
 
 
 SHORTCUTS: Final[Mapping[str, CommandHandler]] = {

@@ -130,4 +130,4 @@ def hrandfield(db: Database, words: list[bytes]) -> Reply:
 def hscan(db: Database, words: list[bytes]) -> Reply:
     """Return some of the fields with their values."""
     fields = db.open(HashRows, words[1])
-    return items.scan(fields, words, lambda one: [from_field(one.name), from_item(one.value)])
+    return items.scan(db, fields, words, lambda one: [from_field(one.name), from_item(one.value)])

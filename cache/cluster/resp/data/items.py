@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cache.cluster.resp.arguments import SYNTAX, cursor_of, integer, scan_options, timeout_of
+from cache.cluster.resp.data.cursors import cursor_at, name_at
 from cache.cluster.resp.data.group import split_keys
 from cache.cluster.resp.database import Database, require
 from cache.cluster.resp.numbers import whole_number
@@ -94,12 +95,17 @@ def sample_options(words: list[bytes], option: bytes) -> tuple[int, bool]:
 
 
 def scan(
-    collection: CollectionRows, words: list[bytes], shown: Callable[[Item], list[bytes]]
+    db: Database,
+    collection: CollectionRows,
+    words: list[bytes],
+    shown: Callable[[Item], list[bytes]],
 ) -> Reply:
     """Reply to `HSCAN` and the like. The pattern applies to the first word that an item is shown as."""
     cursor, options = cursor_of(words[2]), scan_options(words[3:])
     if options.type is not None:
         raise CommandError(SYNTAX)
     matches = matcher(b"*" if options.pattern is None else options.pattern)
-    cursor, items = collection.scan(cursor, options.count)
+    first = name_at(cursor, lambda: (one.name for one in everything(db, collection)))
+    items, rest = collection.page(first, options.count, db.context.reply_bytes_max // 2)
+    cursor = cursor_at(rest)
     return [b"%d" % cursor, [word for one in map(shown, items) if matches(one[0]) for word in one]]

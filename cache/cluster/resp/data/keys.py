@@ -94,7 +94,7 @@ def rename(db: Database, words: list[bytes]) -> Reply:
 
 @KEYS.write("copy", -3, "6.2.0", "denyoom", keys=TWO_KEYS)
 def copy(db: Database, words: list[bytes]) -> Reply:
-    """Copy a value and its expiry."""
+    """Copy a value with its expiry and its tags."""
     database, replaces = copy_options(words[3:])
     if database is not None:
         raise CommandError(ONE_DATABASE)
@@ -111,15 +111,17 @@ def _dump(db: Database, key: bytes) -> bytes | None:
     if (head := head_of(entry.value)) is not None:
         db.charge(head.bytes)
         items = db.rows.items.select(entry.id)
-    return encode((entry.value, entry.expiry - db.now, items))
+    return encode((entry.value, entry.expiry - db.now, entry.tags, items))
 
 
-def _restore(db: Database, key: bytes, dumped: bytes, *, replaces: bool) -> bool:
+def _restore(
+    db: Database, key: bytes, dumped: bytes, *, replaces: bool, with_tags: bool = True
+) -> bool:
     if not replaces and db.entry(key, is_use=False):
         return False
-    value, ttl, items = decode(dumped, type=tuple[bytes, float, list[Item]])
+    value, ttl, tags, items = decode(dumped, type=tuple[bytes, float, list[str], list[Item]])
     if (head := head_of(value)) is None:
-        db.rows.put(db.at(key), value, db.now + ttl, (), db.now)
+        db.rows.put(db.at(key), value, db.now + ttl, tags if with_tags else (), db.now)
     else:
         db.remove(key)
         db.rows.put_items(db.at(key), head, items, (), db.now + ttl, db.now)
@@ -128,14 +130,18 @@ def _restore(db: Database, key: bytes, dumped: bytes, *, replaces: bool) -> bool
 
 @STEPS.read("step.dump", 2, "")
 def dump(db: Database, words: list[bytes]) -> Reply:
-    """Return a key's value and time to live for `restore`, or nothing but b"" if it is absent."""
+    """Return a key's value, time to live and tags for `restore`, or nothing but b"" if it is absent."""
     return _dump(db, words[1]) or b""
 
 
-@STEPS.write("step.restore", 4, "")
+@STEPS.write("step.restore", 5, "")
 def restore(db: Database, words: list[bytes]) -> Reply:
-    """Store the result of `dump`. An empty last word spares a key that exists."""
-    return int(bool(words[2]) and _restore(db, words[1], words[2], replaces=bool(words[3])))
+    """Store the result of `dump`. Two more words, unless empty, replace a key and keep the tags."""
+    key, dumped, replaces, with_tags = words[1:]
+    return int(
+        bool(dumped)
+        and _restore(db, key, dumped, replaces=bool(replaces), with_tags=bool(with_tags))
+    )
 
 
 @STEPS.read("step.version", 2, "")

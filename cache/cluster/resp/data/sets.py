@@ -85,7 +85,7 @@ def srandmember(db: Database, words: list[bytes]) -> Reply:
 @SETS.read("sscan", -3, "2.8.0")
 def sscan(db: Database, words: list[bytes]) -> Reply:
     """Return some of the members."""
-    return items.scan(db.open(SetRows, words[1]), words, lambda one: [from_field(one.name)])
+    return items.scan(db, db.open(SetRows, words[1]), words, lambda one: [from_field(one.name)])
 
 
 @SETS.read("smembers", 2, "1.0.0")

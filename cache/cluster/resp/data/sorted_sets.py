@@ -162,7 +162,7 @@ def zscan(db: Database, words: list[bytes]) -> Reply:
     """Return some of the members with their scores."""
     members = db.open(SortedSetRows, words[1])
     return items.scan(
-        members, words, lambda one: [from_field(one.name), b"%.17g" % (one.score or 0)]
+        db, members, words, lambda one: [from_field(one.name), b"%.17g" % (one.score or 0)]
     )
 
 

@@ -36,10 +36,12 @@ def eval_(db: Database, words: list[bytes]) -> Reply:
     if count > len(words) - 3:
         raise CommandError("ERR Number of keys can't be greater than number of args")
 
+    may_write = not (words[0].endswith(b"_ro") or b"no-writes" in lua.flags_of(words[1]))
+
     def call(called: list[bytes]) -> Reply:
         if called[0].lower() not in _CALLABLE:
             return ErrorReply("ERR Unknown Redis command called from script")
-        return apply(db, called, _CALLABLE, may_write=not words[0].endswith(b"_ro"))
+        return apply(db, called, _CALLABLE, may_write=may_write)
 
     script = lua.ScriptRun(call, lua.SECONDS_MAX - db.script_seconds)
     try:
