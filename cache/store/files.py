@@ -31,7 +31,10 @@ logger = GuardedLogger(__name__)
 R = TypeVar("R")
 
 STUCK_SECONDS: Final = 1.0
-"""Seconds for which one process may keep a file from the others, before they go on in a copy."""
+"""Seconds for which a process may hold a file without progress, before the others go on in a copy."""
+
+TICK_STEPS: Final = 1000
+"""Instructions of SQLite between two signs of a writer's progress. Those of a repeated statement add up."""
 
 STEP_BYTES_MAX: Final = 64 << 10
 """Bytes that are written to a shard between two rounds of upkeep. A small limit has smaller steps."""
@@ -62,8 +65,9 @@ class Layout:
 class _Shard:
     """A slot for the connection to one shard."""
 
-    def __init__(self, number: int, seat: int) -> None:
+    def __init__(self, number: int, seat: int, header: Header) -> None:
         self.number = number
+        self.tick = header.ticker(number)
         self.mark = number * PROCESSES_MAX + seat
         """This process's cell in `Header.writing`."""
         self.lock = threading.RLock()
@@ -100,7 +104,8 @@ class Files:
         """The monotonic instant until which the files may be used without a check."""
         self.recent: dict[str, dict[str | bytes, Remembered]] = {}
         self.recent_bytes = 0
-        self.shards = [_Shard(number, life.seats.seat if life else 0) for number in range(SHARDS)]
+        seat = life.seats.seat if life else 0
+        self.shards = [_Shard(number, seat, self.header) for number in range(SHARDS)]
         self.is_closed = False
         self.signal_count = 0
         self._monotonic = monotonic
@@ -178,6 +183,8 @@ class Files:
         rows.run("begin immediate" if operation.writes else "begin")
         known = len(rows.numbers)
         try:
+            if operation.writes:  # The ticks of a reader or a waiter would hide a stopped writer.
+                shard.connection.set_progress_handler(shard.tick, TICK_STEPS)
             result = operation.apply(rows, self._monotonic() + self.settings.origin)
             if self.header.is_retired(shard.number, shard.generation):
                 raise BusyError("a file was replaced")
@@ -186,6 +193,8 @@ class Files:
             if len(rows.numbers) != known:
                 rows.numbers.clear()
             raise
+        finally:
+            shard.connection.set_progress_handler(None)
         return result
 
     def peek(self, at: At) -> tuple[int | None, tuple[bytes, float, float | None] | None]:
@@ -293,7 +302,7 @@ class Files:
         if shard.rows is not None:
             with suppress(apsw.Error):
                 progress = shard.rows.run("pragma data_version").fetchall()
-        if self._has_lasted(shard, "lock", progress):
+        if self._has_lasted(shard, "lock", (progress, self.header.progress[shard.number])):
             self._retire(shard, "a stopped process holds its lock")
 
     def _retire(self, shard: _Shard, reason: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import mmap
 import os
+from collections.abc import Callable
 from typing import Final
 
 from cache.store.addresses import SHARDS
@@ -31,7 +32,7 @@ ORIGIN, BORN_AT, USED_AT, LIFETIME = range(4)
 
 _BOOT: Final = slice(64, 128)
 _SIZES: Final = (
-    *(128, 64, 64),
+    *(128, 64, 32, 2 * SHARDS),
     *[8 * SHARDS] * 4,
     *[8 * SHARDS * GENERATIONS] * 2,
     8 * PROCESSES_MAX,
@@ -59,6 +60,8 @@ class Header:
         views = (whole[start:end] for start, end in itertools.pairwise(_ENDS))
         self.numbers = next(views).cast("Q")
         self.times = next(views).cast("d")
+        self.progress = next(views).cast("H")
+        """For each shard: a number that keeps changing while the holder of its lock works."""
         self.versions = next(views).cast("Q")
         """For each shard: the last version that a transaction has given out."""
         self.written = next(views).cast("Q")
@@ -96,6 +99,14 @@ class Header:
         self.memory[_BOOT] = boot[:64].ljust(64, b"\0")
         for view in (self.holders.cast("B"), self.writing, self.reads.cast("B")):
             view[:] = bytes(len(view))
+
+    def ticker(self, shard: int) -> Callable[[], bool]:
+        """Return a progress handler for SQLite, which changes `progress` and returns False.
+
+        It has no Python code, so no signal handler can run and raise inside a statement.
+        """
+        ticks = map((1 << 16).__rmod__, itertools.count())
+        return map(bool, map(self.progress.__setitem__, itertools.repeat(shard), ticks)).__next__
 
     def is_quiet(self, shard: int) -> bool:
         """Return whether no process is changing a shard."""

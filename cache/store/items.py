@@ -100,7 +100,7 @@ class Items:
         way = "desc" if reverse else "asc"
         order = f"name {way}" if scores is None else f"score {way}, name {way}"
         query = f"select name, value, score from {condition} order by {order} limit ? offset ?"
-        return list(map(Item._make, self._run(query, (*values, limit, offset)).fetchall()))
+        return list(map(Item._make, self._run(query, (*values, limit, offset))))
 
     def count(self, entry: int, within: Span = ALL, scores: Scores | None = None) -> int:
         """Return how many items `select` would."""

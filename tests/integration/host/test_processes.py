@@ -23,6 +23,7 @@ from cache import CacheError, Loaded, SyncCache, UnavailableError
 from cache.codec import encode_key, encode_value
 from cache.features.loads import operations
 from cache.store.addresses import locate
+from cache.store.files import STUCK_SECONDS
 from cache.store.operation import Operation
 from cache.store.shards import BusyError
 from tests.integration.host.workers import until
@@ -168,6 +169,31 @@ def test_the_others_go_on_past_a_process_that_is_paused_inside_a_write(start, sh
     with pytest.raises(BusyError, match="replaced"):
         sleeper.result()
     assert {**ENTRIES, "session:1": "newer"} == sleeper.get_many(list(ENTRIES))
+
+
+class WorkInside(Operation, frozen=True):
+    def apply(self, rows, now):
+        ends_at = time.monotonic() + 1.5 * STUCK_SECONDS
+        while time.monotonic() < ends_at:
+            rows.put(self.at, encode_value("of the worker"), now + 600, (), now)
+
+
+def work_inside_a_write(shop, key):
+    shop.cache._backend.store.run(WorkInside(locate("shop", encode_key(key))))
+
+
+def test_the_others_wait_for_a_long_write_that_makes_progress(start, shop):
+    worker = start()
+    worker.set("page", 0)
+    shop.get("page")
+    worker.begin(work_inside_a_write, "page")
+    until(lambda: shop.cache._backend.store.files.header.writers() or worker.is_done())
+
+    assert not shop.add("page", 1)
+    shop.touch("page", 600)
+
+    worker.result()
+    assert "of the worker" == shop.get("page")
 
 
 class PauseInRead(Operation, frozen=True):
