@@ -18,7 +18,7 @@ from typing import Any, Final  # A message holds values of any type.
 from channels.exceptions import ChannelFull
 from channels.layers import BaseChannelLayer
 
-from cache.asyncio_cleanup import time_limit
+from cache.asyncio_cleanup import shielded, time_limit
 from cache.errors import CacheError, ConfigError, OverloadedError
 from cache.features.collections.handles import List, SortedSet
 from cache.features.drivers import Tasks
@@ -152,15 +152,35 @@ class Layer(BaseChannelLayer):
         return [time.time() + self.expiry, message]
 
     async def _append(self, channel: str, item: object) -> bool:
-        """Return False if the channel is full."""
+        """Return False if the channel is full of messages that have not expired."""
+        items, missed = self._list(channel), None
+        with suppress(OverloadedError):
+            while True:
+                with suppress(OverloadedError):
+                    await items.append(item, capacity=self.get_capacity(channel))
+                    return True
+                oldest = await items.get(0)
+                if oldest is None or time.time() < oldest[0] or oldest[0] == missed:
+                    break
+                # By value, because another caller may have taken it since.
+                missed = None if await items.remove(oldest, 1) else oldest[0]
+        return False
+
+    async def _take(self, channel: str) -> Any:
+        """Pop an item. No request can be recalled, so a cancelled caller puts the item back."""
+        items = self._list(channel)
+        pop = Tasks().spawn(items.popleft(), "cache.channels")
         try:
-            await self._list(channel).append(item, capacity=self.get_capacity(channel))
-        except OverloadedError:
-            return False
-        return True
+            return await shielded(pop)
+        except asyncio.CancelledError:
+            with suppress(CacheError):
+                if (item := await pop) is not None:
+                    await items.appendleft(item)
+                    await self._ring([channel])
+            raise
 
     async def _pop(self, channel: str) -> Message | None:
-        while (item := await self._list(channel).popleft()) is not None:
+        while (item := await self._take(channel)) is not None:
             deadline, message = item
             if time.time() < deadline:
                 return dict(message)

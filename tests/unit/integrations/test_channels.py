@@ -1,11 +1,13 @@
 """The layer for Channels. `tests/others` runs the suite of channels_redis."""
 
 import asyncio
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 from channels.exceptions import ChannelFull
 
+import cache
 from cache import SyncCache
 from cache.errors import ConfigError
 from cache.integrations import channels
@@ -50,6 +52,49 @@ async def test_a_cancelled_receiver_takes_nothing(url):
     await layer.send("jobs", {"n": 1})
 
     assert {"n": 1} == await layer.receive("jobs")
+
+
+async def cancel_receivers_at_each_step(layer):
+    received = []
+    for turns in range(16):
+        await layer.send("jobs", {"n": turns})
+        receiver = asyncio.ensure_future(layer.receive("jobs"))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        receiver.cancel()
+        with suppress(asyncio.CancelledError):
+            received.append((await receiver)["n"])
+    await layer.send("jobs", {"n": None})
+    while (number := (await layer.receive("jobs"))["n"]) is not None:
+        received.append(number)
+    return received
+
+
+async def test_a_receiver_that_is_cancelled_during_its_pop_loses_nothing(url):
+    assert list(range(16)) == await cancel_receivers_at_each_step(Layer(url))
+
+
+@pytest.mark.sockets
+async def test_a_receiver_that_is_cancelled_during_a_request_loses_nothing():
+    rest = "/chat?secret=" + "0123456789abcdef" * 2
+    async with cache.open(f"cluster://127.0.0.1:0{rest}") as member:
+        url = f"client://{member.node.address}{rest}"
+        try:
+            assert list(range(16)) == await cancel_receivers_at_each_step(Layer(url))
+        finally:
+            await asyncio.to_thread(SyncCache.shared(url).close)
+
+
+async def test_expired_messages_take_no_room(url, monkeypatch):
+    layer, now = Layer(url, expiry=LONG, capacity=2), [1e9]
+    monkeypatch.setattr(channels, "time", SimpleNamespace(time=lambda: now[0]))
+    for number in range(4):
+        now[0] += 0.6 * LONG
+        await layer.send("ada", {"n": number, "set": set(range(0, 800, 8)), "pair": (1, 2.0)})
+
+    with pytest.raises(ChannelFull):
+        await layer.send("ada", {})
+    assert [2, 3] == [(await layer.receive("ada"))["n"] for _ in range(2)]
 
 
 async def test_a_full_channel_refuses_a_send_and_is_skipped_by_its_group(url):
