@@ -21,7 +21,7 @@ from cache.store.addresses import SHARD_SHIFT, SHARDS, At, locate, parts
 from cache.store.eviction import Eviction
 from cache.store.folder import Life, end
 from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header, cell_of
-from cache.store.operation import Operation
+from cache.store.operation import Check, Operation
 from cache.store.rows import Rows
 from cache.store.settings import Settings
 from cache.store.shards import BusyError, DamagedError, ShardFile, current_generation, in_memory
@@ -117,7 +117,9 @@ class Files:
         """Return whether the process with an id still uses the store."""
         return holder == self.holder or (self.life is not None and self.life.seats.is_alive(holder))
 
-    def run(self, operation: Operation[R], is_upkeep: bool = False) -> R:
+    def run(
+        self, operation: Operation[R], check: Check | None = None, *, is_upkeep: bool = False
+    ) -> R:
         """Run an operation, and the upkeep that it has made due.
 
         Raises:
@@ -137,7 +139,7 @@ class Files:
                     header.writing[shard.mark] = operation.writes
                     now = self._monotonic() + settings.origin
                     if (result := operation.try_alone(rows, now)) is None:
-                        result = self._transact(shard, rows, operation)
+                        result = self._transact(shard, rows, operation, check)
                 except BaseException:
                     # One call into C, which no interrupt can precede, ends the lock or the snapshot.
                     rows.run("rollback" if shard.connection.in_transaction else "")
@@ -179,13 +181,17 @@ class Files:
             return self.run(operation, is_upkeep=True)
         return None
 
-    def _transact(self, shard: _Shard, rows: Rows, operation: Operation[R]) -> R:
+    def _transact(
+        self, shard: _Shard, rows: Rows, operation: Operation[R], check: Check | None
+    ) -> R:
         rows.run("begin immediate" if operation.writes else "begin")
         known = len(rows.numbers)
         try:
             if operation.writes:  # The ticks of a reader or a waiter would hide a stopped writer.
                 shard.connection.set_progress_handler(shard.tick, TICK_STEPS)
             result = operation.apply(rows, self._monotonic() + self.settings.origin)
+            if check is not None and operation.writes:
+                check(result)
             if self.header.is_retired(shard.number, shard.generation):
                 raise BusyError("a file was replaced")
             rows.run("commit")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, ClassVar, Generic, TypeVar, get_type_hints
 
 from msgspec import Meta, Struct
@@ -15,6 +15,9 @@ R = TypeVar("R")
 
 Seconds = Annotated[float, Meta(ge=-1e300)]
 """A duration in an operation. The bound rejects NaN, with which a row would never end."""
+
+Check = Callable[[object], object]
+"""Sees the result of a writing `apply` before the commit. If it raises, nothing has changed."""
 
 
 class Operation(Struct, Generic[R], frozen=True, gc=False, array_like=True, tag=True):

@@ -34,7 +34,7 @@ from cache.store.counts import AddCalls, Tally
 from cache.store.files import Files, Layout, Remembered
 from cache.store.folder import Life, Place, join
 from cache.store.header import BORN_AT, CHANGED, ORIGIN, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
-from cache.store.operation import Operation
+from cache.store.operation import Check, Operation
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
 from cache.store.stating import AT, LimitIdleTimes, ReadSettings, State
@@ -205,7 +205,7 @@ class Store:
         """Return a number that changes after each `Rows.signal` of an address, and now and then otherwise."""
         return self.files.header.stamps[(at[2] & READ_MASK) >> STAMP_SHIFT]
 
-    def run(self, operation: Operation[R]) -> R:
+    def run(self, operation: Operation[R], check: Check | None = None) -> R:
         """Run an operation once.
 
         Raises:
@@ -224,7 +224,7 @@ class Store:
                 raise without_store(operation.at[0])
             if operation.writes and not files.header.numbers[CHANGED]:
                 files.header.numbers[CHANGED] = 1
-            return files.run(operation)
+            return files.run(operation, check)
         finally:
             thread.is_inside = False
 

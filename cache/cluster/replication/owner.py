@@ -20,6 +20,7 @@ from cache.cluster.replication.messages import Call, Record
 from cache.cluster.replication.replicas import Replicas
 from cache.cluster.replication.rows import EndLoads, by_shard
 from cache.cluster.transport.rpc import RpcEndpoint
+from cache.errors import CodecError
 from cache.store.addresses import SLOT_SHIFT, spans_of
 from cache.store.changes import Change, Sweep, mark_of, size_of
 from cache.store.operation import Operation
@@ -29,6 +30,9 @@ BUSY_SECONDS: Final = 0.05
 
 LAG_LEASES: Final = 1.5
 """A replica that has not responded for the length of so many leases leaves the partitions of this owner."""
+
+RESPONSE_BYTES: Final = 48 << 10
+"""The room in a frame for all of a response but its first result."""
 
 
 class Owner:
@@ -54,13 +58,23 @@ class Owner:
     def run(self, operation: Operation[Any], caller: int, call: Call | None) -> bytes:
         """Run a caller's operation, and return its encoded result. `flush` then sends the records."""
         self._shelf.caller = caller
-        result = encode(self._replicas.attempt(operation))
+        result = self._encode(self._replicas.attempt(operation, self._encode))
         partition = (operation.at[2] >> SLOT_SHIFT) * self._shelf.count >> 16
         if call is not None:
             self.leads[partition].history.remember(call, result, self.called_at)
         if self._store.files.committed:
             self._log(partition, call, result)
         return result
+
+    def _encode(self, result: object) -> bytes:
+        """Return the bytes of a result. The limit also holds for this member's own calls, as keys move."""
+        encoded, limit = encode(result), self._rpc.frame_bytes_max
+        if len(encoded) > limit - RESPONSE_BYTES:
+            raise CodecError(
+                f"a reply of {len(encoded)} bytes does not fit limits.frame_bytes_max={limit}, so"
+                " nothing was changed; ask for fewer items at a time, or raise that limit"
+            )
+        return encoded
 
     def note_sweep(self, lead: Lead, name: str) -> None:
         """Log that a map was swept. Once in an epoch is enough, because each split begins a new one."""

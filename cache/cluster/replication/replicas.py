@@ -22,7 +22,7 @@ from cache.errors import IndeterminateError, UnavailableError
 from cache.store.addresses import SHARD_SHIFT
 from cache.store.changes import Change, Mark, RecordChange
 from cache.store.header import VOIDS
-from cache.store.operation import Operation
+from cache.store.operation import Check, Operation
 from cache.store.shards import BusyError
 
 R = TypeVar("R")
@@ -86,7 +86,7 @@ class Replicas:
         cells.epochs[partition], cells.positions[partition] = history.epoch, history.number
         cells.doubts[partition] = 0
 
-    def attempt(self, operation: Operation[R]) -> R:
+    def attempt(self, operation: Operation[R], check: Check | None = None) -> R:
         """Run an operation. The caller must take its changes from `Files.committed`.
 
         Raises:
@@ -94,7 +94,7 @@ class Replicas:
         """
         for _ in range(SPINS):
             try:
-                return self.store.run(operation)
+                return self.store.run(operation, check)
             except BusyError as error:
                 reason = str(error)
                 os.sched_yield()

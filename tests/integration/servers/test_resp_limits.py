@@ -342,3 +342,24 @@ async def test_the_server_finishes_right_after_it_has_rejected_a_client(
 
     assert await first.end() == b""
     close([first])
+
+
+TINY = LimitsConfig(value_bytes_max=MIB // 4, frame_bytes_max=MIB // 2)
+
+
+@cluster_test("sockets", size=2, resp_bind="127.0.0.1:0", limits=TINY)
+async def test_a_reply_over_a_frame_is_refused_before_any_change(cluster: TestCluster) -> None:
+    """One member owns the key, and the other has to ask it."""
+    for node in (cluster.member(0).node, cluster.member(1).node):
+        (client,) = await open_clients(node, 1)
+        await client.ask(b"DEL", b"q")
+        for _ in range(6):
+            await client.ask(b"RPUSH", b"q", bytes(100_000))
+
+        assert b"frame_bytes_max" in await client.ask(b"LRANGE", b"q", b"0", b"-1")
+        assert b"frame_bytes_max" in await client.ask(b"LPOP", b"q", b"6")
+
+        assert b":6\r\n" == await client.ask(b"LLEN", b"q")
+        assert (await client.ask(b"LPOP", b"q", b"4")).startswith(b"*4\r\n")
+        assert b":2\r\n" == await client.ask(b"LLEN", b"q")
+        close([client])
