@@ -574,14 +574,15 @@ class RedisCache(ConnectedCache[V]):
     async def _pages(self, prefix: str) -> AsyncIterator[list[Key]]:
         """Yield the keys that begin with `prefix`, each once, a page at a time."""
         session = await self._begun()
-        pattern = self._layout.pattern(prefix)
+        # A key of another type is another program's.
+        filters = ("MATCH", self._layout.pattern(prefix), "COUNT", SCAN_COUNT, "TYPE", "string")
         seen: set[Key] = set()  # SCAN may return a key twice.
         owners, scanned = await session.router.fresh_owners(), None
         while owners != scanned:  # A cursor means nothing to a server that has taken over.
             for bucket in _one_bucket_each(owners):
                 cursor = None
                 while cursor != b"0":
-                    command = ("SCAN", cursor or 0, "MATCH", pattern, "COUNT", SCAN_COUNT)
+                    command = ("SCAN", cursor or 0, *filters)
                     cursor, names = await session.router.one(bucket, command, is_read=True)
                     found = (self._layout.key_of(name) for name in names)
                     page = [key for key in found if key is not None and has_prefix(key, prefix)]

@@ -52,6 +52,10 @@ local function index(name, tags, ends)
   for _, tag in ipairs(tags) do
     local key = base .. '\0t' .. tag
     redis.call('ZREMRANGEBYSCORE', key, '-inf', now - 1000)
+    -- Nothing reports an eviction. With three looks for each new record, about a third are left over at most.
+    for _, other in ipairs(redis.call('ZRANDMEMBER', key, 3)) do
+      if redis.pcall('EXISTS', base .. other) == 0 then redis.call('ZREM', key, other) end
+    end
     redis.call('ZADD', key, ends or '+inf', name)
     local last = redis.call('ZRANGE', key, -1, -1, 'WITHSCORES')[2]
     if last == 'inf' then redis.call('PERSIST', key)

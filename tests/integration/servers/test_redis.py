@@ -374,6 +374,7 @@ async def test_what_others_put_there_is_not_overwritten(
     assert (await cache.get("text"), cache.stats().unreadable) == (None, 1)
     await cache.set("text", 1)
     assert server.execute("GET", "cache:text") == b"1"
+    assert (await cache.size(), await cache.clear(), await cache.size()) == (1, 1, 0)
     assert server.execute("LRANGE", "cache:list", 0, -1) == [b"a"]
 
 
@@ -424,9 +425,8 @@ async def test_ended_keys_leave_the_record_of_their_tag(
 ) -> None:
     """With the next write of that tag: it does not grow with the keys that ever bore it."""
     cache, server = shared
-    for number in range(100):
-        await cache.set(number, number, tags=["t"], ttl=0.001)
-    await eventually(lambda: server.execute("EXISTS", "cache:\x00i99") == 0)
+    await cache.set_many(dict.fromkeys(range(100), 1), tags=["t"], ttl=60)
+    server.execute("DEL", *(f"cache:\x00i{number}" for number in range(100)))
     moved = server.execute("ZRANGE", "cache:\x00tt", 0, -1)
     for name in moved:
         server.execute("ZADD", "cache:\x00tt", 1, name)  # as if they had ended long ago
@@ -435,6 +435,18 @@ async def test_ended_keys_leave_the_record_of_their_tag(
 
     assert len(moved) > 1
     assert server.execute("ZRANGE", "cache:\x00tt", 0, -1) == [b"new"]
+
+
+async def test_evicted_keys_leave_the_record_of_their_tag(shared):
+    cache, server = shared
+    await cache.set("kept", 1, tags=["t"])
+    for turn in range(50):
+        keys = [f"{turn}:{number}" for number in range(20)]
+        await cache.set_many(dict.fromkeys(keys, 1), tags=["t"])
+        server.execute("DEL", *(f"cache:{key}" for key in keys))  # as eviction does
+
+    assert server.execute("ZCARD", "cache:\x00tt") < 100
+    assert await cache.invalidate_tags("t") == 1
 
 
 async def test_counting_is_exact_and_keeps_tags(
