@@ -159,7 +159,8 @@ class BackupFeed:
             room -= 1 + len(changes) + len(past.marks) // 8
 
     def _send(self, sent: list[tuple[BackupLink, Item]], items: bytes, offset: int) -> None:
-        now, end = self._replicas.store.now(), offset + self._piece_bytes
+        now = self._replicas.store.now()
+        end = offset + min(self._piece_bytes, self._rpc.frame_bytes_max // 2)
         self._is_sending, self.waits_since = True, min(self.waits_since, now)
         message = Replicate(next(self._numbers), now, items[offset:end], offset, end < len(items))
         call = self._rpc.call(self._address, message, timeout=TIMEOUT)
