@@ -8,7 +8,7 @@ that tie, because other writers wait for the transaction. Its items are then pur
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -34,6 +34,10 @@ REMOVALS: Final = 1024
 """Items that go in the transaction that ends their collection."""
 
 _OF: Final = "collection = (select id from collections where entry = ?)"
+
+_BATCH: Final = 256
+_ONE_NAME: Final = f"{_OF} and name = ?"
+_MANY_NAMES: Final = f"{_OF} and name in ({', '.join('?' * _BATCH)})"
 
 
 class Item(NamedTuple):
@@ -125,16 +129,17 @@ class Items:
         """Return what `write` would make of a head. Each name occurs once."""
         length = head.length + len(items)
         size = head.bytes + sum(_weight(one.name, len(one.value), one.score) for one in items)
-        query = f"select length(value), score from items where {_OF} and name = ?"
-        for name in () if entry is None else (*removed, *(one.name for one in items)):
-            for value_bytes, score in self._run(query, (entry, name)).fetchall():
+        names = () if entry is None else (*removed, *(one.name for one in items))
+        for condition, some in _batches(names):
+            query = f"select name, length(value), score from items where {condition}"
+            for name, value_bytes, score in self._run(query, (entry, *some)).fetchall():
                 length, size = length - 1, size - _weight(name, value_bytes, score)
         return Head(head.kind, length, size)
 
-    def write(self, entry: int, items: Iterable[Item], removed: Iterable[bytes]) -> None:
+    def write(self, entry: int, items: Iterable[Item], removed: Sequence[bytes]) -> None:
         """Remove some items, and store others."""
-        for name in removed:
-            self._run(f"delete from items where {_OF} and name = ?", (entry, name))
+        for condition, some in _batches(removed):
+            self._run(f"delete from items where {condition}", (entry, *some))
         self._run("insert or ignore into collections (entry) values (?)", (entry,))
         for item in items:
             self._run(
@@ -165,6 +170,15 @@ class Items:
         cursor = self._run(f"delete from items where rowid in ({some})", (id_, limit))
         if cursor.connection.changes() < limit:
             self._run("delete from collections where id = ?", (id_,))
+
+
+def _batches(names: Sequence[bytes]) -> Iterator[tuple[str, Sequence[bytes]]]:
+    """Yield conditions with their names. There are only two, so their statements stay prepared."""
+    rest = len(names) - len(names) % _BATCH
+    for start in range(0, rest, _BATCH):
+        yield _MANY_NAMES, names[start : start + _BATCH]
+    for name in names[rest:]:
+        yield _ONE_NAME, (name,)
 
 
 def _condition(entry: int, within: Span, scores: Scores | None) -> tuple[str, list[object]]:

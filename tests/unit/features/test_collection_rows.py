@@ -156,3 +156,16 @@ def test_a_change_costs_the_same_in_a_large_collection(rows):
         return len(counted)
 
     assert steps(5000) < 1.5 * steps(20)
+
+
+@pytest.mark.parametrize("count", [255, 256, 257, 600])
+def test_a_large_removal_leaves_the_head_of_what_remains(rows, count):
+    values = [b"%d" % one for one in range(700)]
+    ListRows(rows, AT, NOW).push(values)
+    ListRows(rows, OTHER, NOW).push(values[count:])
+
+    assert count == ListRows(rows, AT, NOW).trim(count, None)
+
+    assert values[count:] == ListRows(rows, AT, NOW).values()
+    assert rows.get(OTHER, NOW).value == rows.get(AT, NOW).value
+    assert 2 * (700 - count) == item_count(rows)
