@@ -289,7 +289,7 @@ def send(run_id: str, name: str, value: str, *, app: App) -> None:
 @runs.command()
 @app_option
 def salvage(*, app: App) -> None:
-    """Continue without the damaged parts of the journal. Stop all workers first.
+    """Continue without the damaged parts of a host's file. Stop all workers first.
 
     Runs may be lost or repeated, and entities may go back to an earlier state. The old files are kept.
     """
