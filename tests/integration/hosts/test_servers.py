@@ -33,7 +33,9 @@ pytestmark = [
 
 UVICORN = (
     f"uvicorn --fd {{fd}} --workers {WORKERS} --no-access-log asgi_site:app"
-    " --timeout-worker-healthcheck 50"  # On a busy machine, the import outlasts the default.
+    # On a busy machine, the import outlasts the default. But uvicorn also waits this long for a worker
+    # that is killed during its check, so it must stay well below the test's patience.
+    " --timeout-worker-healthcheck 20"
 )
 
 OPEN_AT_IMPORT = 'import django.core.cache; django.core.cache.caches["default"]'
