@@ -206,6 +206,8 @@ async def test_the_replica_of_a_silent_primary_is_found(start, stack):
     key = lost.held()[0].rpartition(b"}")[2].decode()
     await until(lambda: has_copied(replica, lost))
     await until(lambda: all(b"slave" in one.execute("CLUSTER", "NODES") for one in others))
+    # The replica needs the votes of the others, and learns of them only from its primary.
+    await until(lambda: b"cluster_state:ok" in replica.execute("CLUSTER", "INFO"))
 
     lost.signal(signal.SIGSTOP)
     alive = [*others, replica]
