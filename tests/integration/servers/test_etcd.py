@@ -81,20 +81,22 @@ async def test_a_dead_process_is_forgotten(etcd: Etcd) -> None:
 
 
 async def test_without_etcd_nodes_start_and_find_each_other_later(etcd: Etcd) -> None:
-    """Each begins alone; once etcd is there, they are one cluster."""
+    """Each begins alone; once etcd is there, they are one cluster, with the entries of one of them."""
     await etcd.kill()
     async with AsyncExitStack() as stack:
         nodes = [node(etcd), node(etcd)]
         await asyncio.gather(*(stack.enter_async_context(one) for one in nodes))
         assert [1, 1] == [len(one.members()) for one in nodes]
-        await nodes[0].map("m").set("k", "v")
+        for number, one in enumerate(nodes):
+            await one.map("m").set_many({f"own-{number}": "v", "both": number})
 
         await etcd.start()
 
         await eventually(lambda: are_together(nodes), within=30, what="one cluster")
 
         async def merged() -> bool:
-            return await nodes[1].map("m").get("k") == "v"
+            seen = [await one.map("m").get_many(["own-0", "own-1", "both"]) for one in nodes]
+            return seen in ([{"own-0": "v"}] * 2, [{"own-1": "v"}] * 2)
 
         await eventually(merged, within=30, what="the merge of what they held")
 
