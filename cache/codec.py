@@ -9,9 +9,8 @@ A value with tags is 2, the length of the tags in two bytes, the tags as Message
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from collections.abc import Set as AbstractSet
-from typing import Final, TypeVar, cast
+from collections.abc import Iterable, Sequence
+from typing import Final, cast
 
 import msgpack
 from msgspec import DecodeError
@@ -19,8 +18,6 @@ from msgspec.msgpack import Decoder
 
 from cache.errors import CodecError, WrongTypeError
 from cache.msgpack_extensions import pack, unpack, without_numpy
-
-K = TypeVar("K")
 
 RAW: Final = b"\x00"
 RAW_TAG, PACKED_TAG = 0, 1
@@ -96,22 +93,6 @@ def encode_keys(keys: Iterable[str | bytes | int]) -> list[bytes]:
         if len(encoded) == len(given):  # Otherwise a key contains NUL, or is not valid text.
             return encoded
     return [encode_key(key) for key in given]
-
-
-def total_size(values: Sequence[bytes | None], /) -> int:
-    """Return the total length of encoded keys or values. None counts as empty."""
-    return sum(map(len, filter(None, values)))
-
-
-def decode_items(
-    keys: Sequence[K], encoded: Sequence[bytes | None], decode: Callable[[bytes], object], /
-) -> dict[K, object]:
-    """Decode the values of many keys, omitting keys without a value. Raw bytes bypass `decode`."""
-    return {
-        key: one[1:] if one and one[0] == RAW_TAG else decode(one)
-        for key, one in zip(keys, encoded, strict=True)
-        if one is not None
-    }
 
 
 def key_starts(prefix: bytes) -> tuple[bytes, ...]:
@@ -281,24 +262,6 @@ def tags_of(encoded: bytes) -> list[str]:
     if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
         raise CodecError("damaged tags: not a list of strings")
     return tags
-
-
-def has_tag(encoded: bytes, tags: AbstractSet[str]) -> bool:
-    """Return whether an encoded value has one of `tags`; False if it is damaged."""
-    if encoded[:1] != TAGGED:
-        return False
-    try:
-        return not tags.isdisjoint(tags_of(encoded))
-    except CodecError:
-        return False
-
-
-def with_tags_of(held: bytes, encoded: bytes) -> bytes:
-    """Return the untagged value `encoded` with the tags of the value `held`."""
-    if held[:1] != TAGGED:
-        return encoded
-    tags, _ = _split(held)
-    return held[: 1 + TAGS_LENGTH_BYTES] + tags + encoded
 
 
 def _split(encoded: bytes) -> tuple[bytes, bytes]:

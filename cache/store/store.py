@@ -195,12 +195,6 @@ class Store:
         finally:
             thread.is_inside = False
 
-    def has_company(self) -> bool:
-        """Return whether another process has the store open."""
-        files = self.files
-        others = set(files.header.holders) - {0, files.holder}
-        return any(map(files.is_alive, others))
-
     def mark(self, at: At) -> int:
         """Return a number that changes after each `Rows.signal` of an address, and now and then otherwise."""
         return self.files.header.stamps[(at[2] & READ_MASK) >> STAMP_SHIFT]

@@ -10,7 +10,6 @@ import json
 import os
 import re
 import socket
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -30,9 +29,6 @@ from cache.options import read_fields
 from cache.store.private import make_private_folder, read_private, runtime_folder, write_private
 
 APP_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-
-SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
-"""The system's limit for a Unix socket's path, without the zero byte at its end."""
 
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 

@@ -104,10 +104,6 @@ class Resolver:
         for host, found in addresses.items():
             self._name(host).assume(found)
 
-    def share_with(self, other: Resolver) -> None:
-        """Let another node on this event loop use this one's routes and answers."""
-        other.route, other._names = self.route, self._names
-
     def last_answer(self, host: str) -> list[str]:
         """Return the known addresses of a name, without a lookup."""
         return self._names[host].hosts if host in self._names else []
