@@ -1,6 +1,6 @@
 # `./task docs` builds this site into site/.
 site_name: cachegrid
-site_description: One cache for all worker processes of a Python application, without a cache server.
+site_description: A cache, data grid and job runner inside your Python application, without a server or a broker.
 
 # A dead link, a dead anchor or a page that is missing from `nav` fails the build.
 strict: true
@@ -11,7 +11,7 @@ validation:
   anchors: warn
 not_in_nav: internals/decisions/
 exclude_docs: |
-  hooks.py
+  *.py
   __pycache__/
 hooks: [docs/hooks.py]
 
@@ -48,56 +48,27 @@ plugins:
 
 nav:
   - Home: index.md
-  - Get started:
-      - quick_start.md
-      - recipes.md
-      - integrations.md
-      - from_redis.md
-      - From other libraries: from_cachetools_aiocache.md
-      - testing.md
-      - linearizability.md
-  - Choose a set-up:
-      - One host: siblings.md
-      - several_hosts.md
-      - kubernetes.md
-  - Cache data:
-      - decorator.md
-      - values.md
-      - operations.md
-      - policies.md
-      - near_cache.md
+  - quick_start.md
+  - Data:
+      - caching.md
+      - frameworks.md
       - collections.md
-      - queries.md
-      - Stores: stores.md
-  - Coordinate processes:
-      - locks.md
       - consistent.md
-      - topics.md
-      - events.md
-  - Durable work:
-      - Background jobs: jobs.md
-      - workers.md
+      - Stores: stores.md
+      - redis.md
+  - Work:
+      - jobs.md
       - workflows.md
-      - operating_jobs.md
-      - jobs_on_hosts.md
-      - placing_tasks.md
-      - job_guarantees.md
-      - From other job runners: from_job_runners.md
-  - Run in production:
-      - Deploys: deploys.md
-      - Dashboard: dashboard.md
-      - Metrics and traces: metrics.md
+  - Production:
+      - one_host.md
+      - several_hosts.md
+      - monitoring.md
       - security.md
-      - Discovery: discovery.md
-      - client.md
-      - consensus.md
-      - approval.md
-      - resp.md
-      - redis_adapter.md
-      - performance.md
+      - testing.md
   - Look up:
-      - modes.md
       - guarantees.md
+      - performance.md
+      - reference.md
       - API reference: [api/cache.md, api/cluster.md, api/durable.md, api/testing.md]
       - CHANGELOG.md
   - Internals:
@@ -105,6 +76,8 @@ nav:
       - ARCHITECTURE.md
       - CONTRIBUTING.md
       - internals/store.md
+      - internals/values.md
+      - internals/compatibility.md
       - internals/cluster.md
       - internals/storage.md
       - internals/campaigns.md

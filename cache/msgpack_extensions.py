@@ -1,7 +1,7 @@
 """MessagePack extension types for dates, decimals, tuples, sets and other values of the standard library.
 
 A scalar is an extension that holds text. A tuple or set is an array that begins with an empty extension, so
-one pass of the parser reads any nesting. `docs/values.md` defines the format.
+one pass of the parser reads any nesting. `docs/internals/values.md` defines the format.
 
 The bytes select only a row of the tables here. They never name a module or a class.
 """

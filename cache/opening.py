@@ -67,7 +67,7 @@ def open_cache(
     Never build one from user input.
 
     Args:
-        target: a URL (see `docs/modes.md` for all schemes and options), or a node's configuration together
+        target: a URL (see `docs/reference.md` for the options), or a node's configuration together
             with the name of a map, as in `map="users"`.
         value_type: the type of all values, such as a dataclass or `list[User]`; see `ValueType`.
         options: URL options as keywords. They override those in the URL. Text is parsed as in a URL; other

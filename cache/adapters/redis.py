@@ -94,7 +94,7 @@ class RedisCache(ConnectedCache[V]):
         Tested by: tests/contract, tests/integration/servers/test_redis.py,
             tests/integration/servers/test_redis_failover.py.
 
-    Values may be the types in `docs/values.md`, or anything that the serializer accepts. Integers are
+    Values may be the types in `docs/caching.md`, or anything that the serializer accepts. Integers are
     always stored as digits, so that the server can increment them.
 
     Args:

@@ -162,7 +162,7 @@ class Cached(Decorated[AsyncCalls], AsyncCallable, Generic[P, R]):
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Remove the value for these arguments; return whether it was present.
 
-        A running load is not stored. docs/decorator.md says who may still get its result.
+        A running load is not stored, but the callers that already wait for it get its result.
 
         Raises:
             CacheError: the cache failed, and the value may still be present.
@@ -352,7 +352,7 @@ def cached(
 
     Guarantees:
         Consistency: eventual. A value is at most as old as `ttl` and `stale` allow. After `invalidate` or the
-        invalidation of a tag, a running load is not stored. docs/decorator.md says who may still get it.
+        invalidation of a tag, a running load is not stored, and later calls load again.
         One load: concurrent callers that miss the same key share one call of the function, across all
         processes that share the cache. Cancelling one caller does not affect the others. An error of the
         function reaches all waiting callers and is not stored.

@@ -1,1 +1,1 @@
-"""Backends for other frameworks. Each module imports its own framework; see `docs/integrations.md`."""
+"""Backends for other frameworks. Each module imports its own framework; see `docs/frameworks.md`."""

@@ -56,19 +56,13 @@ class MapPolicy:
     """
 
     max_bytes: Inherited = DEFAULT
-    """Memory for this map on each member, including backups and the overhead of each entry. The latest write
-    always stays.
-    """
+    """Memory for the whole map, with the overhead of each entry and without its backups."""
 
     max_entries: Inherited = DEFAULT
-    """Live entries of this map on each member, including backups. The latest write of each owner always
-    stays.
-    """
+    """Entries of the whole map, without its backups."""
 
     eviction: str | Default = DEFAULT
-    """Eviction policy. "lru" spares entries that were read recently, and is the default on one host.
-    "oldest" evicts the least recently written entries, and is the default in a cluster.
-    """
+    """Which entries to evict: the longest unused ("lru", the default) or the longest unwritten ("oldest")."""
 
     def __post_init__(self) -> None:
         for name in ("ttl", "max_idle"):

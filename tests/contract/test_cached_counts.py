@@ -1,4 +1,4 @@
-"""The counts and values that `cached` leaves in every cache. Source: docs/decorator.md."""
+"""The counts and values that `cached` leaves in every cache. Source: docs/caching.md."""
 
 from __future__ import annotations
 

@@ -20,7 +20,6 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from importlib import import_module
 from pathlib import Path
 from types import CodeType, ModuleType
@@ -81,12 +80,8 @@ def _nothing(_: Names) -> None:
 
 def _flask(names: Names) -> None:
     client = names["app"].test_client()
-    assert client.get("/price/apple").json == client.get("/price/apple").json == {"price": 3}
-    assert client.put("/price/apple").status_code == 204
-    assert names["price"].cache_info().loads == 1
-    client.get("/price/apple")
-    assert names["price"].cache_info().loads == 2
     assert client.get("/catalog").json == names["pages"].get("view//catalog") == {"apple": 3}
+    assert names["shop"].get("price:apple") == 3
     assert [client.post(f"/basket/{item}").json for item in "ab"] == [["a"], ["a", "b"]]
     assert client.post("/basket/c").status_code == 429
 
@@ -132,21 +127,15 @@ async def _sign_up(names: Names) -> None:
 
 
 async def _fastapi(names: Names) -> None:
-    app = names["app"]
-    async with app.router.lifespan_context(app):
-        assert await _ask(app, "GET", "/price/apple") == b"3"
-        assert await _ask(app, "GET", "/price/apple") == b"3"
-        assert names["price"].cache_info().loads == 1
-        await _ask(app, "PUT", "/price/apple/4")
-        assert await _ask(app, "GET", "/price/apple") == b"4"
-        assert await _ask(app, "POST", "/views/apple") == b"1"
-        assert await _ask(app, "POST", "/views/apple") == b"2"
-        assert await _ask(app, "GET", "/report/today") == b'"report of today"'
-        client = _client(app)
-        views = [await client.post(f"/views/{item}") for item in "abcd"]
-        assert [view.status_code for view in views] == [200, 200, 200, 429]
-        assert 0 < int(views[-1].headers["retry-after"]) <= 60
-        assert ["age" in (await client.get("/catalog")).headers for _ in range(2)] == [False, True]
+    app, client = names["app"], _client(names["app"])
+    assert [(await client.get("/products/apple")).json()["price"] for _ in range(2)] == [3, 3]
+    assert names["product"].cache_info().loads == 1
+    changes = [await client.put(f"/products/apple?price={price}") for price in (4, 5, 6)]
+    assert [change.status_code for change in changes] == [200, 200, 429]
+    assert 0 < int(changes[-1].headers["retry-after"]) <= 60
+    assert await _ask(app, "GET", "/products/apple") == b'{"name":"apple","price":5}'
+    assert await _ask(app, "GET", "/report/today") == b'"report of today"'
+    assert ["age" in (await client.get("/catalog")).headers for _ in range(2)] == [False, True]
 
 
 async def _products(names: Names) -> None:
@@ -162,20 +151,20 @@ async def _visits(names: Names) -> None:
 
 
 def _django_settings(_: Names) -> None:
-    # The reader has added an option to LOCATION. The application must still open only one cache.
-    caches = {"default": {"LOCATION": "cluster://siblings/shop?dump_lifetime=1h"}}
-    import_module("django.conf").settings.configure(ALLOWED_HOSTS=["*"], CACHES=caches)
+    """Configure Django with the section's first block."""
+    settings: Names = {}
+    exec(
+        next(one for one in blocks_of("docs/frameworks.md") if "CACHES" in one.text).code(),
+        settings,
+    )
+    memory = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+    import_module("django.conf").settings.configure(
+        CACHES=settings["CACHES"], DATABASES={"default": memory}
+    )
+    import_module("django").setup()
 
 
 def _django(names: Names) -> None:
-    memory = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
-    settings = import_module("django.conf").settings
-    settings.DATABASES = {"default": memory}
-    default = settings.CACHES["default"]
-    assert default["LOCATION"].startswith(names["CACHES"]["default"]["LOCATION"])
-    default["BACKEND"] = names["CACHES"]["default"]["BACKEND"]
-    assert names["shop"] is names["SyncCache"].shared(default["LOCATION"])
-    import_module("django").setup()
     request = import_module("django.test").RequestFactory().get("/")
     assert names["show"](request, "apple").content == b'{"price": 3}'
     assert names["show"](request, "apple").content == b'{"price": 3}'
@@ -184,68 +173,26 @@ def _django(names: Names) -> None:
     names["show"](request, "apple")
     assert names["price"].cache_info().loads == 2
     asyncio.run(names["show_async"](request, "apple"))
-    names["catalog"](request)
     # Django replaces a broken database connection only in the thread of the request.
     names["price"] = lambda item: threading.get_ident()
     response = import_module("asgiref.sync").async_to_sync(names["show_async"])(request, "apple")
     assert json.loads(response.content) == {"price": threading.get_ident()}
-    assert any("cache_page" in key for key in names["shop"].scan())
-    names["shop"].close()
-
-
-def _celery(names: Names) -> None:
-    names["set_price"].apply(args=["apple", 3]).get()
-    assert names["shop"].get("apple") == 3
-    names["shop"].close()
-
-
-async def _nightly(names: Names) -> None:
-    made: list[str] = []
-
-    async def make_report(day: str) -> None:
-        made.append(day)
-
-    names["make_report"] = make_report
-    app, run_if_due = names["app"], names["run_if_due"]
-    async with app.router.lifespan_context(app):  # The app's own timer runs today's job.
-        hours = (datetime(2000, 1, 2, hour, tzinfo=UTC) for hour in (2, 3, 3, 23))
-        await asyncio.gather(*map(run_if_due, hours))
-        await run_if_due(datetime(2000, 1, 3, 3, tzinfo=UTC))
-    assert [day for day in made if day < "2001"] == ["2000-01-02", "2000-01-03"]
-    await _nightly_job_releases_its_lock_at_a_stop(names)
-
-
-async def _nightly_job_releases_its_lock_at_a_stop(names: Names) -> None:
-    app, shop, holding = names["app"], names["shop"], asyncio.Event()
-
-    async def hold_lock(now: datetime) -> None:
-        async with shop.lock("report", lease="1h"):
-            holding.set()
-            await asyncio.Event().wait()
-
-    names["run_if_due"] = hold_lock
-    async with app.router.lifespan_context(app):
-        await holding.wait()
-    async with shop:
-        assert not await shop.lock("report").locked()
 
 
 BEFORE: Final[Mapping[str, Callable[[Names], None]]] = {
-    "docs/recipes.md, Django": _django_settings,
-    "docs/integrations.md, dogpile.cache and SQLAlchemy": _dogpile_entry_point,
+    "docs/frameworks.md, Django": _django_settings,
+    "docs/frameworks.md, dogpile.cache and SQLAlchemy": _dogpile_entry_point,
 }
 """Set-up functions that run before a section's examples, by place."""
 
 AFTERWARDS: Final[Mapping[str, Callable[[Names], Any]]] = {  # Any: None, or an awaitable of None
-    "docs/recipes.md, FastAPI": _fastapi,
     "docs/jobs.md, FastAPI": _sign_up,
-    "docs/recipes.md, Flask": _flask,
-    "docs/recipes.md, Django": _django,
-    "docs/recipes.md, Celery": _celery,
-    "docs/integrations.md, limits and slowapi": _slowapi,
-    "docs/integrations.md, Starlette sessions": _sessions,
-    "docs/recipes.md, A nightly job": _nightly,
-    "docs/quick_start.md, Worker processes": _visits,
+    "docs/frameworks.md, FastAPI": _fastapi,
+    "docs/frameworks.md, Flask": _flask,
+    "docs/frameworks.md, Django": _django,
+    "docs/frameworks.md, Rate limits": _slowapi,
+    "docs/frameworks.md, Sessions in Starlette and aiohttp": _sessions,
+    "docs/quick_start.md, Share it between workers": _visits,
     "README.md, top": _products,
 }
 """Functions that exercise the objects that a section's examples created, by place."""

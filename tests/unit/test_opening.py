@@ -19,7 +19,6 @@ from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
 from cache.opening import LOCAL_OPTIONS
-from tests.ports import without_strangers
 
 ROOT = Path(__file__).parents[2]
 CLUSTER = "cluster://127.0.0.1:7400/users"
@@ -348,27 +347,12 @@ def test_importing_the_package_takes_no_time() -> None:
 
 
 def test_the_guide_names_every_option() -> None:
-    """`docs/modes.md`; the fields of a part are named by a star."""
-    guide = (ROOT / "docs" / "modes.md").read_text()
+    """A star stands for all fields of a part."""
+    guide = (ROOT / "docs" / "reference.md").read_text()
     named = {*re.findall(r"`([^`\n]+)`", guide)}
     options = {*LOCAL_OPTIONS, *urls._options(), *urls.client_options()}
-    parts = {f"{name.partition('.')[0]}.*" for name in options if "." in name}
 
-    assert {name for name in options if "." not in name} - named == set()
-    assert parts <= named
-
-
-def test_the_guides_examples_run() -> None:
-    """The examples run unchanged, in order, as one program."""
-    guide = (ROOT / "docs" / "modes.md").read_text()
-    program = "\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
-
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=20, check=False
-    )
-
-    assert (0, "") == (done.returncode, without_strangers(done.stderr))
-    assert "SyncCache" in program
+    assert [] == [name for name in options if not {name, re.sub(r"\..*", ".*", name)} & named]
 
 
 def test_the_names_of_other_libraries_are_understood() -> None:

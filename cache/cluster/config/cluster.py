@@ -126,9 +126,9 @@ class ClusterConfig:
     """The fewest replicas in sync with which a partition serves any call. Reads always use the owner."""
 
     member_quorum: int | None = None
-    """By default, a side of a split with less than half of the members serves nothing. With exactly half it
-    serves, but only the side of the oldest member grants locks. 1 lets every side serve and lock. A higher
-    number adds to the default: with fewer members, calls raise `NoQuorumError`.
+    """The fewest members with which a side of a split serves; by default half. With exactly half, only
+    the side of the oldest member grants locks. 1 lets every side serve and lock. A higher number adds to the
+    default: with fewer members, calls raise `NoQuorumError`.
     """
 
     min_members: int = 1
@@ -183,7 +183,7 @@ class ClusterConfig:
 
     resp_bind: Address | None = None
     """Address at which this member serves Redis clients, `host:port`. Port 0 lets the system choose. Off by
-    default. See docs/resp.md.
+    default. See docs/redis.md.
     """
 
     resp_password: str | None = field(default=None, repr=False)
@@ -202,20 +202,18 @@ class ClusterConfig:
     metrics are open. The port is not encrypted."""
 
     data_dir: str | None = None
-    """Folder for state that must outlive the process: Raft's terms, votes and logs. Created if absent.
-    `Siblings` of one application share it; every other member needs its own. If `name` is not set, a name is
-    chosen once and stored here. By default the state is in memory, so a restarted member is new to its
-    groups. Map entries are written here only when the last members leave; see `dump_lifetime`.
+    """Folder for the entries, jobs and consistent structures, so that they outlive a reboot or a container.
+    Created if absent. `Siblings` of one application share it; every other member needs its own. If `name` is
+    not set, a name is chosen once and stored here. See docs/one_host.md.
     """
 
     dump_lifetime: float | None = LIFETIME_DEFAULT
     """Seconds for which a cache that no process has open keeps its entries for its next start. With None, no
-    entry is written to disk. See docs/deploys.md.
+    entry is written to disk. See docs/one_host.md.
     """
 
     dump_dir: str | None = None
-    """Folder for the dumps of one cluster; its members may share it. None, the default: `data_dir`, else
-    the folder that the processes of one host share (`Siblings`); without either nothing is written."""
+    """Folder for the entries alone, in place of `data_dir`. The members of one cluster may share it."""
 
     consistent: ConsistentConfig = field(default_factory=ConsistentConfig)
     """Settings of the linearizable structures: Raft groups, voters and timing."""
@@ -227,13 +225,13 @@ class ClusterConfig:
     """Limits on sizes, queues, connections and memory."""
 
     maps: Mapping[str, MapPolicy] = field(default_factory=dict)
-    """Time to live, idle time, size limits and eviction, by map name or pattern. By default nothing expires
-    and nothing is evicted. Use the same value on every member; `MapPolicy` says what happens otherwise.
+    """Time to live, idle time, size limits and eviction, by map name or pattern. By default nothing expires.
+    Use the same value on every member; `MapPolicy` says what happens otherwise.
     """
 
     stores: Mapping[str, StoreConfig] = field(default_factory=dict)
-    """Databases that maps load from and write to, by map name. Set this on every member that holds data,
-    because the owner of a key calls the store. On one host, None says that a map has no database any more.
+    """Databases that maps load from and write to, by map name. Set this in every process that writes those
+    maps. None says that a map has no database any more.
     """
 
     def __post_init__(self) -> None:

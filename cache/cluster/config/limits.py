@@ -54,10 +54,9 @@ class LimitsConfig:
     """Members known, and connected at once. Updates and connections of further members are dropped."""
 
     memory_bytes_max: int | None = None
-    """Memory for entries, including their overhead. Above it, entries are evicted.
+    """Memory for the entries of a host or member; by default a quarter of the machine's or container's.
 
-    It is for a host or a member, backups included. The default is a quarter of the machine's or container's
-    memory.
+    It includes their overhead and backups. Above it, entries are evicted.
     """
 
     recent_bytes_max: int = 16 * MIB

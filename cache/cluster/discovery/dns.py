@@ -50,8 +50,8 @@ class DnsPeers(Discovery):
     """Finds members by a DNS name: `DnsPeers("cache.prod.svc.cluster.local", 7400)`."""
 
     name: str
-    """The name. With a `port`, its A and AAAA records are members; without one, its SRV records are, as in
-    `_cache._tcp.cache.prod.svc.cluster.local`."""
+    """The name to look up. With a `port`, its A and AAAA records are members; without one, its SRV records
+    are, as in `_cache._tcp.cache.prod.svc.cluster.local`."""
 
     port: int | None = None
     """Port of all members, 1 to 65535. By default it comes from SRV records, which need the `dns` extra."""

@@ -1,6 +1,6 @@
 """The server for Redis clients, of a host or of a member: one port, and a bounded number of connections.
 
-Reads and writes have the guarantees of its maps; see docs/resp.md.
+Reads and writes have the guarantees of its maps; see docs/redis.md.
 """
 
 from __future__ import annotations

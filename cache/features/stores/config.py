@@ -77,9 +77,7 @@ class StoreConfig:
     """Whether a read of an absent key loads it. False for a store that is only written."""
 
     write: str | None = THROUGH
-    """Write mode. "through" stores a write before it is acknowledged. "behind" acknowledges once the replicas
-    have it, and stores it later. With None, writes stay in memory.
-    """
+    """When a write is stored: before it returns ("through"), afterwards ("behind") or never (None)."""
 
     timeout: float = 2.0
     """Seconds that a call to the store may take. A value above `operation_timeout` gains nothing."""

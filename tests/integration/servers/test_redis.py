@@ -384,7 +384,7 @@ async def test_what_others_put_there_is_not_overwritten(
 async def test_other_applications_can_read_text_keys_and_numbers(
     shared: tuple[RedisCache[Any], RedisServer],
 ) -> None:
-    """Keys follow docs/redis_adapter.md, and `clear` leaves other prefixes alone."""
+    """Keys follow docs/internals/values.md, and `clear` leaves other prefixes alone."""
     cache, server = shared
     keys: dict[str | bytes | int, int] = {"ann": 1, b"ann": 2, 7: 3, "\x00i7": 4}
     await cache.set_many(keys)
@@ -580,7 +580,7 @@ async def test_one_load_serves_all_processes(
 async def test_one_refresh_to_nothing_serves_all_processes(
     two: tuple[RedisCache[Any], RedisCache[Any]],
 ) -> None:
-    """The removal of the old value keeps the load's lease. Source: docs/decorator.md, "One load"."""
+    """The removal of the old value keeps the load's lease."""
     one, other = two
     slow = Slow(None)
     await one.set("k", "old", ttl=60)

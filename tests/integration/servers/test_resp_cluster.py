@@ -226,7 +226,7 @@ async def test_without_the_member_quorum_nothing_is_done_and_clients_are_told(
     ],
 )
 def test_errors_say_what_was_applied(error: Exception, text: str | Doubt) -> None:
-    """The table of docs/resp.md."""
+    """The table of docs/redis.md."""
     assert failure(error) == (ErrorReply(text) if isinstance(text, str) else text)
 
 
