@@ -179,6 +179,10 @@ tasks:
     desc: Steady load on real processes while memory, files and tasks are watched (SOAK_SECONDS=1800)
     cmds: ['{{.PYTHON}} benchmarks/soak.py --seconds {{.SOAK_SECONDS | default "1800"}} {{.CLI_ARGS}}']
 
+  bench:
+    desc: Each feature beside its fastest peer (eight minutes); after --, --only REGEX and --quick run a few rows, and --write updates the manual
+    cmds: ["{{.PYTHON}} -m benchmarks {{.CLI_ARGS}}"]
+
   bench-setup:
     internal: true
     cmds: ['"{{.PYTHON}}" -m pip install -qq --group bench --group bench-local']

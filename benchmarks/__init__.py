@@ -1,0 +1,1 @@
+"""The benchmark: each feature through each interface, beside its fastest peer."""

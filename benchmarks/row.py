@@ -1,0 +1,106 @@
+"""What a row of the table declares, and what each of its sides is given."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from benchmarks.trials import Trial
+
+PATIENCE = 90.0
+"""Seconds after which a start, a round or a wait counts as hung."""
+
+
+@dataclass
+class Case:
+    """The input and the surroundings of one side. The runner ends its processes and removes its folders."""
+
+    size: int
+    random: Random
+    """The same numbers for each side."""
+    memory: Path
+    """An empty folder in memory."""
+    disk: Path
+    """An empty folder on disk."""
+    shared: Callable[..., Any]
+    """`shared(function, *arguments)` returns `function(case, *arguments)`, made once for the family."""
+
+    def start(self, *command: object, **options: Any) -> subprocess.Popen[bytes]:
+        """Start a program. Its output goes to a log, which the row shows if it fails."""
+        with (self.disk / "log").open("ab") as log:
+            options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
+            return subprocess.Popen([program(str(command[0])), *map(str, command[1:])], **options)
+
+    def serve(self, port: int, *command: object, **options: Any) -> int:
+        """Start a server, and return its `port` when it listens there."""
+        server = self.start(*command, **options)
+
+        def listens() -> bool:
+            if server.poll() is not None:
+                raise RuntimeError(f"{command[0]} has exited with {server.returncode}")
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        until(listens)
+        return port
+
+
+@dataclass(frozen=True)
+class Row:
+    """One line of the table. Each side runs in a new process, once for each size."""
+
+    feature: str
+    interface: str
+    sizes: tuple[int, int]
+    unit: str
+    ours: Callable[[Case], Any]
+    peers: Mapping[str, Callable[[Case], Any]]
+    """By name. The fastest counts."""
+    work: Callable[[Any, Case], Trial] = field(default=lambda trial, _: trial)
+    """Makes the trial from what a side returns. Without it, each side returns its trial."""
+    hosts: int = 1
+    """0 is one process."""
+    goal: float = 2.0
+    """The least ratio of our rate to that of the best peer."""
+    bound: Callable[[Case], Trial] | None = None
+    """A bare flush or round trip. Coming within 1.3 times of it also meets the goal."""
+    seconds_max: float | None = None
+    """The goal of a row without peers: the time of one call."""
+    seconds: float = 0.06
+    """The length of a round."""
+    rounds: int = 5
+    is_costly: bool = False
+    """Whether `--quick` takes a tenth of both sizes."""
+
+    @property
+    def name(self) -> str:
+        """The text that `--only` searches, and the key of the results."""
+        place = {0: "local", 1: "1 host"}.get(self.hosts, f"{self.hosts} hosts")
+        return f"{place}, {self.interface}: {self.feature}".replace("`", "")
+
+
+def program(name: str) -> str:
+    """Return the path of a program."""
+    if (path := shutil.which(name)) is None:
+        raise FileNotFoundError(f"the program {name} is missing: install it, and put it on PATH")
+    return path
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def until(condition: Callable[[], object], *, pause: float = 0.005) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{condition.__qualname__} is still false after {PATIENCE:g} s")
+        time.sleep(pause)
