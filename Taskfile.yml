@@ -27,6 +27,7 @@ tasks:
     cmds:
       - "{{.PYTHON}} -m ruff check ."
       - "{{.PYTHON}} -m ruff format --check ."
+      - "{{dir .PYTHON}}/lint-imports --no-logo"
       - "{{.PYTHON}} -m mypy"
 
   fmt:
@@ -43,13 +44,13 @@ tasks:
   short-tests:
     internal: true
     # One worker more than cores, because the tests wait for sockets and processes a quarter of the time.
-    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/others --share={{.TEST_SHARE | default 10}} --slice={{.SLICE}} -n {{add .JOBS 1}} --dist worksteal --durations 10"]
+    cmds: ["{{.PYTHON}} -m pytest -q -m 'not slow' --ignore tests/integration/others --share={{.TEST_SHARE | default 10}} --slice={{.SLICE}} -n {{add .JOBS 1}} --dist worksteal --durations 10"]
 
   checks-and-campaigns:
     internal: true
     cmds:
       - task: check
-      - "{{.PYTHON}} -m tests.simulations.campaign --seeds 8 --first 1000"
+      - "{{.PYTHON}} -m tests.support.simulations.campaign --seeds 8 --first 1000"
       - task: small-worlds
         vars: {SHARE: 300, JOBS: 1}
 
@@ -91,7 +92,7 @@ tasks:
 
   test-unit:
     desc: Unit tests and the examples of the documentation; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/unit tests/contract tests/releases tests/simulations tests/mutations tests/fuzz tests/docs -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/unit tests/integration/releases tests/integration/docs -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-host:
     desc: The store of one host under real processes and servers - kills, reloads, forks, bad input; arguments after -- go to pytest
@@ -120,9 +121,9 @@ tasks:
   sim-work:
     desc: Tasks, workflows and entities under random faults in virtual time (SEEDS=300)
     cmds:
-      - "{{.PYTHON}} -m tests.simulations.work --first 1 --seeds {{div (int .SEEDS) 10}}"
-      - "{{.PYTHON}} -m tests.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 100}}"
-      - "{{.PYTHON}} -m tests.simulations.work --hosts --first 2 --seeds {{div (int .SEEDS) 100}}"
+      - "{{.PYTHON}} -m tests.support.simulations.work --first 1 --seeds {{div (int .SEEDS) 10}}"
+      - "{{.PYTHON}} -m tests.support.simulations.work --cluster --first 2 --seeds {{div (int .SEEDS) 100}}"
+      - "{{.PYTHON}} -m tests.support.simulations.work --hosts --first 2 --seeds {{div (int .SEEDS) 100}}"
 
   test-task-cluster:
     desc: Twenty scenarios of a task cluster in virtual time (CACHE_SEED=n varies them); arguments after -- go to pytest
@@ -139,41 +140,41 @@ tasks:
 
   test-deploy:
     desc: A reload, three hosts and examples/deploy as local processes, from a wheel in a fresh environment; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/deploy {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/deploy {{.CLI_ARGS}}"]
 
   test-others:
     desc: The test suites of other projects against our backends and the Redis port (downloads their sources); arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/others -raP --timeout 600 -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/others -raP --timeout 600 -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-oldest:
     desc: The backends with the oldest supported release of each framework, in a temporary environment (OLDEST_VENV=folder keeps it)
-    cmds: ["{{.PYTHON}} -m tests.oldest {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m tests.support.oldest {{.CLI_ARGS}}"]
 
   sim:
     desc: Random clusters under faults in virtual time (SEEDS=300); a failing seed is shrunk to a file that replays it
     cmds:
-      - "{{.PYTHON}} -m tests.simulations.campaign --seeds {{.SEEDS}} --jobs {{.JOBS}}"
-      - "{{.PYTHON}} -m tests.simulations.campaign --load consistent --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.support.simulations.campaign --seeds {{.SEEDS}} --jobs {{.JOBS}}"
+      - "{{.PYTHON}} -m tests.support.simulations.campaign --load consistent --seeds {{div (int .SEEDS) 10}} --jobs {{.JOBS}}"
 
   sim-raft:
     desc: Random Raft groups under faults in virtual time (SEEDS=300; 10000 before a release)
-    cmds: ["{{.PYTHON}} -m tests.simulations.campaign --load raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
+    cmds: ["{{.PYTHON}} -m tests.support.simulations.campaign --load raft --seeds {{.SEEDS}} --jobs {{.JOBS}}"]
 
   small-worlds:
     desc: Up to three faults at every step of two or three members, about 20 processor minutes (SHARE=40 - every 40th only); arguments after --
-    cmds: ['{{.PYTHON}} -m tests.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
+    cmds: ['{{.PYTHON}} -m tests.support.simulations.small_worlds --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   walk:
     desc: Count the files and functions that a get, a set and a Raft commit pass; arguments after --
-    cmds: ["{{.PYTHON}} -m tests.walk {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m tests.support.walk {{.CLI_ARGS}}"]
 
   mutants:
     desc: Remove one safeguard at a time and check that a test fails (SHARE=6 - every sixth only)
-    cmds: ['{{.PYTHON}} -m tests.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
+    cmds: ['{{.PYTHON}} -m tests.support.mutations.run --jobs {{.JOBS}} --share {{.SHARE | default "1"}} {{.CLI_ARGS}}']
 
   fuzz:
     desc: Hostile bytes for every decoder and state machine (INPUTS=1000000)
-    cmds: ['{{.PYTHON}} -m tests.fuzz.run --inputs {{.INPUTS | default "1000000"}} {{.CLI_ARGS}}']
+    cmds: ['{{.PYTHON}} -m tests.support.fuzz.run --inputs {{.INPUTS | default "1000000"}} {{.CLI_ARGS}}']
 
   soak:
     desc: Steady load on real processes while memory, files and tasks are watched (SOAK_SECONDS=1800)
@@ -225,7 +226,7 @@ tasks:
 
   test-wheel:
     desc: Build the source distribution and its wheel, install that into a fresh environment, and run tests there; arguments after -- go to pytest instead
-    cmds: ["{{.PYTHON}} -m tests.wheel {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m tests.support.wheel {{.CLI_ARGS}}"]
 
   docs:
     desc: Build the searchable documentation with its API reference (serve it with python -m http.server -d site -b 127.0.0.1); a dead link fails it

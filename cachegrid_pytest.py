@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from cache.clock import FrozenClock
-    from cache.local import LocalCache
+    from cache.backends.local import LocalCache
+    from cache.runtime.clock import FrozenClock
     from cache.testing import TestCluster, WorkSimulator
 
 MARKS = (
@@ -40,7 +40,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def frozen_clock() -> FrozenClock:
     """A clock that moves only with `frozen_clock.advance(seconds)`."""
     _check_not_hidden()
-    from cache.clock import FrozenClock  # noqa: PLC0415  See the module's docstring.
+    from cache.runtime.clock import FrozenClock  # noqa: PLC0415  See the module's docstring.
 
     return FrozenClock()
 
@@ -50,7 +50,7 @@ def local_cache(frozen_clock: FrozenClock) -> LocalCache[Any]:
     """An empty `LocalCache` that uses `frozen_clock`."""
     # Any: the test decides what it stores.
     _check_not_hidden()
-    from cache.local import LocalCache  # noqa: PLC0415  See the module's docstring.
+    from cache.backends.local import LocalCache  # noqa: PLC0415  See the module's docstring.
 
     return LocalCache(clock=frozen_clock)
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 START_TIMEOUT: Final = 20.0
 """Seconds until a started server must answer."""

@@ -5,7 +5,6 @@ Most names are imported on first use, so that `import cache` is fast.
 
 from typing import TYPE_CHECKING
 
-from cache.durations import DEFAULT
 from cache.errors import (
     BatchError,
     CacheError,
@@ -35,12 +34,16 @@ from cache.errors import (
     WrongLoopError,
     WrongTypeError,
 )
+from cache.values.durations import DEFAULT
 
 if TYPE_CHECKING:
+    from cache.api import Cache, CacheEntry, CacheStats
+    from cache.backends.local import LocalCache, NullCache
     from cache.cluster.opened import ClusterCache
     from cache.decorator import Cached, CacheInfo, cached
     from cache.features.collections.handles import Hash, List, Set, SortedSet
     from cache.features.events import EntryEvent, EntryEvents, EventsMissed
+    from cache.features.loads.flights import Loaded
     from cache.features.locks import Lock, LockToken
     from cache.features.pipelines import Pending, Pipeline
     from cache.features.processors import MutableEntry
@@ -48,14 +51,11 @@ if TYPE_CHECKING:
     from cache.features.stores.config import MapStore, StoreConfig
     from cache.features.topics.plain import Topic, TopicCounts, TopicMessage
     from cache.features.topics.reliable import BEGINNING, ReliableMessage, ReliableTopic
-    from cache.flights import Loaded
-    from cache.interface import Cache, CacheEntry, CacheStats
-    from cache.local import LocalCache, NullCache
-    from cache.opening import open_cache as open  # noqa: A004  # `cache.open`, as `gzip.open`
-    from cache.serializers import SignedPickle
     from cache.store.policies import MapPolicy
     from cache.sync import SyncCache, SyncLock
-    from cache.value_types import ValueType
+    from cache.urls import open_cache as open  # noqa: A004  # `cache.open`, as `gzip.open`
+    from cache.values.serializers import SignedPickle
+    from cache.values.value_types import ValueType
 
 __version__ = "0.1.0"
 
@@ -136,7 +136,7 @@ def __getattr__(name: str) -> object:
     names_by_module = {
         "cluster.opened": "ClusterCache",
         "decorator": "CacheInfo Cached cached",
-        "entries": "CacheEntry CacheStats",
+        "values.entries": "CacheEntry CacheStats",
         "features.collections.handles": "Hash List Set SortedSet",
         "features.events": "EntryEvent EntryEvents EventsMissed",
         "features.locks": "Lock LockToken",
@@ -146,14 +146,14 @@ def __getattr__(name: str) -> object:
         "features.stores.config": "MapStore StoreConfig",
         "features.topics.plain": "Topic TopicCounts TopicMessage",
         "features.topics.reliable": "BEGINNING ReliableMessage ReliableTopic",
-        "flights": "Loaded",
-        "interface": "Cache",
-        "local": "LocalCache NullCache",
-        "opening": "open",
-        "serializers": "SignedPickle",
+        "features.loads.flights": "Loaded",
+        "api": "Cache",
+        "backends.local": "LocalCache NullCache",
+        "urls": "open",
+        "values.serializers": "SignedPickle",
         "store.policies": "MapPolicy",
         "sync": "SyncCache SyncLock",
-        "value_types": "ValueType",
+        "values.value_types": "ValueType",
     }
     for module, names in names_by_module.items():
         if name in names.split():

@@ -23,25 +23,24 @@ from typing import (
     overload,
 )
 
-from cache.background import IS_INSPECTED
-from cache.durations import BLANKS, DEFAULT, Wait
-from cache.engines import DirectEngine, Engine, LoopEngine, Method, SyncFactory, engine_for
-from cache.entries import ABSENT
+from cache.api import Cache, CacheEntry, CacheStats, ConnectedCache, SetOptions, V
+from cache.backends.engines import DirectEngine, Engine, LoopEngine, Method, SyncFactory, engine_for
+from cache.backends.stand_ins import folder_of_tests
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
-from cache.flights import Loaded
-from cache.forks import watch
-from cache.interface import Cache, CacheEntry, CacheStats, ConnectedCache, SetOptions, V
-from cache.keys import K, Key, Ttl, check_keys, check_tags
-from cache.opening import open_cache
-from cache.stand_ins import folder_of_tests
-from cache.threads import running_loop
+from cache.features.loads.flights import Loaded
+from cache.runtime.background import IS_INSPECTED
+from cache.runtime.forks import watch
+from cache.runtime.threads import running_loop
+from cache.urls import open_cache
+from cache.values.durations import BLANKS, DEFAULT, Wait
+from cache.values.entries import ABSENT
+from cache.values.keys import K, Key, Ttl, check_keys, check_tags
 
 if TYPE_CHECKING:
     from cache.cluster.consistent.lock import ConsistentLock
     from cache.cluster.opened import ClusterCache
     from cache.decorator.cached import BlockingDecorator
     from cache.decorator.options import CachedOptions
-    from cache.entries import Processor
     from cache.features.blocking import (
         SyncEvents,
         SyncPipeline,
@@ -53,6 +52,7 @@ if TYPE_CHECKING:
     from cache.features.events import EventKind
     from cache.features.locks import Lock, LockToken
     from cache.features.topics.plain import TopicCounts
+    from cache.values.entries import Processor
 
 # ruff: noqa: PLC0415  (a feature is imported on its first use)
 

@@ -17,15 +17,16 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.documented_names import is_documented
-from tests.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
+from tests.support.documented_names import is_documented
+from tests.support.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 
 INTEGRATION = Path(__file__).parent / "integration"
-OTHERS = Path(__file__).parent / "others"
+QUICK = {INTEGRATION / "docs", INTEGRATION / "releases"}
+"""These folders mark their slow tests themselves."""
 
 SLICED = re.compile(
-    r"tests/unit/cluster/(?!consistent|monitoring|resp)"  # One host uses these three, too.
-    r"|tests/(simulations|integration/(consensus|faults|structures))/"
+    r"tests/unit/cluster/(?!consistent|monitoring|storage)"  # One host uses these three, too.
+    r"|tests/integration/(consensus|faults|structures)/"
     r"|tests/integration/cluster/(?!test_(formation|replication|crash|leave|join)\.py)"
     r"|tests/integration/servers/test_(gevent|uwsgi|workers)\.py"
 )
@@ -71,12 +72,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.path in documented:
             item.add_marker(pytest.mark.documented)
-        if INTEGRATION in item.path.parents:
+        if INTEGRATION in item.path.parents and item.path.parent not in QUICK:
             item.add_marker(pytest.mark.cluster)
             if not item.get_closest_marker("sim") and not item.get_closest_marker("smoke"):
                 item.add_marker(pytest.mark.slow)
-        if OTHERS in item.path.parents:
-            item.add_marker(pytest.mark.slow)
         if redis_is_missing and item.get_closest_marker("redis") is not None:
             item.add_marker(no_redis)
 

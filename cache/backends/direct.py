@@ -10,12 +10,11 @@ from contextlib import suppress
 from random import Random, SystemRandom
 from typing import Any, Final, TypeVar
 
-from cache.clock import SystemClock
-from cache.entries import UNKNOWN
 from cache.errors import CacheError, ClosedError, CodecError, UnavailableError
 from cache.features.backend import Wide
 from cache.features.drivers import Tasks, drive, is_blocking, sleep
-from cache.keys import Key
+from cache.runtime.clock import SystemClock
+from cache.runtime.threads import running_loop
 from cache.store.addresses import SHARD_SHIFT, At, locate, parts
 from cache.store.counts import Tally
 from cache.store.folder import Place
@@ -24,7 +23,8 @@ from cache.store.policies import Rules
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
 from cache.store.store import Store
-from cache.threads import running_loop
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key
 
 R = TypeVar("R")
 

@@ -10,20 +10,20 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from cache.asyncio_cleanup import anyio_shield
+from cache.api import ConnectedCache, V
 from cache.backends.direct import DirectBackend
 from cache.backends.maps import Maps, run_setup, statement_of
-from cache.durations import DEFAULT
 from cache.errors import ClosedError, require
 from cache.features.maps import SharedMap
-from cache.interface import ConnectedCache, V
-from cache.keys import Ttl
-from cache.serializers import Serializer
+from cache.runtime.asyncio_cleanup import anyio_shield
 from cache.store.files import Files
 from cache.store.folder import Place
 from cache.store.policies import LIFETIME_DEFAULT
 from cache.store.stating import AT, ReadSettings
 from cache.store.store import Store
+from cache.values.durations import DEFAULT
+from cache.values.keys import Ttl
+from cache.values.serializers import Serializer
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig

@@ -8,18 +8,18 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from cache.asyncio_cleanup import time_limit
-from cache.durations import DEFAULT
 from cache.errors import CacheError, ConfigError, require
 from cache.features.backend import Backend
 from cache.features.drivers import is_blocking
 from cache.features.maps import SharedMap
 from cache.features.processors import Processors
-from cache.keys import Ttl, plain_text
-from cache.serializers import Serializer
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.threads import running_loop
 from cache.store.policies import HIDDEN, PATTERN_MAX
 from cache.store.settings import Statement
-from cache.threads import running_loop
+from cache.values.durations import DEFAULT
+from cache.values.keys import Ttl, plain_text
+from cache.values.serializers import Serializer
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
@@ -100,7 +100,7 @@ class Maps:
             await self._home.settle()
 
     def _background_loop(self) -> asyncio.AbstractEventLoop:
-        from cache.background import loop_thread
+        from cache.runtime.background import loop_thread
 
         loop_thread().adopt(self)  # A script flushes its queued writes when it ends.
         return loop_thread().loop()

@@ -50,7 +50,7 @@ def demo(key_count: int, *, as_json: bool) -> None:
     """
     import asyncio
 
-    from cache.demo.run import run_demo
+    from cache.cli.demo.run import run_demo
 
     try:
         code = asyncio.run(run_demo(key_count=key_count, as_json=as_json))

@@ -9,7 +9,7 @@ import click
 from cache.cli.options import Target, target_options, typed
 from cache.cli.outcome import run, say
 from cache.cli.runs import load_app
-from cache.options import ADDRESS, SECRET
+from cache.values.options import ADDRESS, SECRET
 
 
 @click.command()

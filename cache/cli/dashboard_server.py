@@ -8,20 +8,20 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
-from cache.asyncio_cleanup import time_limit
 from cache.cli.members import Members
 from cache.cli.options import Target
 from cache.cli.outcome import NO_CONNECTION, fail, say
 from cache.cluster.config.cluster import check_http
 from cache.cluster.ids import Address
-from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.observer import REQUEST_TIMEOUT, Observer
-from cache.cluster.monitoring.port import HttpPort
 from cache.cluster.monitoring.prometheus import task_exposition
 from cache.durable import App
 from cache.durable.board import Board
 from cache.errors import CacheError, ConfigError, UnavailableError
-from cache.flights import SingleFlight
+from cache.features.loads.flights import SingleFlight
+from cache.ports.http.dashboard import Dashboard
+from cache.ports.http.server import HttpPort
+from cache.runtime.asyncio_cleanup import time_limit
 
 # Any: JSON or MessagePack values, in this whole module.
 

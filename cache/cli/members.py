@@ -10,9 +10,9 @@ from cache.cluster.client.client import ClusterClient
 from cache.cluster.client.member import RemoteMember
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address
+from cache.cluster.monitoring.host_reports import ADDRESS as STORE
 from cache.cluster.monitoring.observer import Observer
 from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, UnavailableError
-from cache.ports.reports import ADDRESS as STORE
 
 # Any: MessagePack values, in this whole module.
 

@@ -11,9 +11,9 @@ from urllib.parse import quote, urlencode
 
 import click
 
-from cache.durations import parse_duration
 from cache.errors import ConfigError
-from cache.options import ADDRESS, PATH, SECONDS, SECRET, TEXT, Option, or_none
+from cache.values.durations import parse_duration
+from cache.values.options import ADDRESS, PATH, SECONDS, SECRET, TEXT, Option, or_none
 
 if TYPE_CHECKING:
     from cache.store.folder import Place

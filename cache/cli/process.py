@@ -16,10 +16,10 @@ from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, USAGE, fail, say
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.hosting.post import Post
 from cache.cluster.hosting.settings import runs_apart
-from cache.cluster.scope import Scope
 from cache.errors import ClosedError
-from cache.logs import GuardedLogger
-from cache.threads import reserve_standard_descriptors
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
+from cache.runtime.threads import reserve_standard_descriptors
 
 logger = GuardedLogger(__name__)
 

@@ -17,8 +17,8 @@ import click
 from cache.cli.options import json_option, siblings_url
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run, say, say_json, warn
 from cache.cli.tables import duration, local_time, table
-from cache.durations import BLANKS
 from cache.errors import ConfigError
+from cache.values.durations import BLANKS
 
 if TYPE_CHECKING:
     from cache.durable import App, RunStatus, StepStatus
@@ -55,8 +55,8 @@ RETRY: Final = Change(
 
 def load_app(_: object, __: object, name: str) -> App:
     """Return the app that `module:attribute` names, or one without tasks for a URL."""
-    from cache.background import IS_INSPECTED
     from cache.durable import App, SyncApp
+    from cache.runtime.background import IS_INSPECTED
 
     name = name.strip(BLANKS)
     if "://" in name:
@@ -118,7 +118,7 @@ app_option = click.option(
 
 def _instant(_: object, __: object, text: str | None) -> float | None:
     """Return the Unix seconds of a date, or of a duration before now."""
-    from cache.durations import parse_ttl
+    from cache.values.durations import parse_ttl
 
     if text is None:
         return None

@@ -9,8 +9,8 @@ import click
 from cache.cli.logs import start_log
 from cache.cli.options import DEFAULT_AT, tls_options, typed
 from cache.cli.outcome import INTERRUPTED, exit_code, fail
-from cache.logs import GuardedLogger
-from cache.options import ADDRESS, split_url
+from cache.runtime.logs import GuardedLogger
+from cache.values.options import ADDRESS, split_url
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig

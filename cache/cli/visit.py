@@ -10,9 +10,9 @@ from cache.backends.host import Host
 from cache.cluster.client.gateway import call_method
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.siblings import Siblings
+from cache.cluster.monitoring.host_reports import Reports
 from cache.errors import ConfigError
 from cache.features.drivers import drive
-from cache.ports.reports import Reports
 
 # Any: MessagePack values, in this whole module.
 

@@ -10,7 +10,7 @@ import click
 from cache.cli.options import typed
 from cache.cli.outcome import exit_code, fail
 from cache.errors import CacheError
-from cache.options import MEMORY
+from cache.values.options import MEMORY
 
 
 @click.command()

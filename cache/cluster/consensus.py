@@ -21,13 +21,13 @@ from cache.cluster.raft.reports import digests, info, members
 from cache.cluster.raft.route import DirectRoute, LongPolls
 from cache.cluster.raft.status import GroupInfo
 from cache.cluster.relay.groups import GroupRelay
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.work_link import Attendance, Databases
-from cache.metrics import Metrics
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 if TYPE_CHECKING:
-    from cache.storage.base import Storage
+    from cache.cluster.storage.base import Storage
 
 
 class ConsensusService:

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 
 from cache.cluster.config.cluster import NAME_PATTERN
+from cache.cluster.storage.sqlite import DATABASE
 from cache.errors import CorruptStorageError, StorageFailedError, StorageMismatchError
-from cache.file_owners import make_folders
-from cache.folders import sync_folder
-from cache.storage.sqlite import DATABASE
+from cache.runtime.file_owners import make_folders
+from cache.runtime.folders import sync_folder
 
 NAME: Final = "name"
 NAME_BYTES_MAX: Final = 256

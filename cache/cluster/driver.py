@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Generic, Protocol, TypeVar
 
-from cache.clock import Clock
+from cache.runtime.clock import Clock
 
 CATCH_UP_ITERATIONS_MAX: Final = 256
 """Maximum rounds after a stall in which timers wait while the inbox keeps filling."""

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport
+from cache.runtime.clock import Clock
 
 if TYPE_CHECKING:
-    from cache.storage.base import Identity, Storage
+    from cache.cluster.storage.base import Identity, Storage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +75,6 @@ def store_of(config: ClusterConfig, environment: Environment, name: str) -> Stor
     """Return the unopened durable store of a node, or None if it has no `data_dir`."""
     if config.data_dir is None:
         return None
-    from cache.storage.base import Identity  # noqa: PLC0415  a node in memory needs none of it
+    from cache.cluster.storage.base import Identity  # noqa: PLC0415  a node in memory needs none of it
 
     return environment.storage(config.data_dir, Identity(config.cluster_name, name))

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 from weakref import WeakKeyDictionary
 
 from cache.cluster.feed import COUNT_MAX
-from cache.entries import Processor
 from cache.errors import ClosedError, WrongLoopError
 from cache.features.drivers import sleep
-from cache.threads import running_loop
+from cache.runtime.threads import running_loop
+from cache.values.entries import Processor
 
 if TYPE_CHECKING:
     from cache.backends.maps import Maps

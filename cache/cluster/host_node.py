@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from cache.cluster.facade import NodeFacade
 from cache.cluster.ids import GENERATION_SEPARATOR, Address, MemberId
-from cache.durations import DEFAULT
 from cache.errors import ConfigError
 from cache.features.drivers import drive
 from cache.features.maps import SharedMap
-from cache.keys import Ttl
-from cache.serializers import Serializer
 from cache.store.folder import Life
 from cache.store.header import LIFE
 from cache.store.stating import AT, ReadSettings
+from cache.values.durations import DEFAULT
+from cache.values.keys import Ttl
+from cache.values.serializers import Serializer
 
 if TYPE_CHECKING:
     from cache.backends.host import Host
@@ -175,7 +175,7 @@ class HostNode(NodeFacade["HostLog"]):
 
     def observer(self) -> Observer:
         """Return an object that describes the host, with the data of the dashboard."""
-        from cache.ports.reports import observer_of
+        from cache.cluster.monitoring.host_reports import observer_of
 
         return observer_of(self._host)
 
@@ -185,7 +185,7 @@ class HostNode(NodeFacade["HostLog"]):
         Raises:
             ConfigError: only a cluster has that report.
         """
-        from cache.ports.reports import report
+        from cache.cluster.monitoring.host_reports import report
 
         return report(self._host, what)
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consensus import ConsensusService
 from cache.cluster.ids import Address, MemberId, member_name
@@ -20,7 +19,8 @@ from cache.cluster.replication.rows import CountShares
 from cache.cluster.replication.service import Replication
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.errors import RemoteProtocolError
-from cache.metrics import Metrics
+from cache.runtime.clock import Clock
+from cache.runtime.metrics import Metrics
 from cache.store.addresses import locate_in_cluster, partition_of, parts_in_cluster
 from cache.store.changes import ENTRY, EntryChange, Mark
 

@@ -7,6 +7,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, cast
 
+from cache.api import V
 from cache.backends.maps import Maps
 from cache.cluster.calls.backend import ClusterBackend
 from cache.cluster.calls.member import MemberBackend
@@ -14,20 +15,19 @@ from cache.cluster.errands.asking import RemoteDatabase, execute
 from cache.cluster.ids import MemberId
 from cache.cluster.near.reader import NearReader
 from cache.cluster.near.settings import MapStats, NearCache
-from cache.durations import DEFAULT
-from cache.entries import UNKNOWN
 from cache.errors import CacheError, ConfigError
 from cache.features.loads.loader import Source
 from cache.features.locks import Lock
 from cache.features.lockstep import Steps, in_lockstep
 from cache.features.maps import SharedMap
 from cache.features.topics.plain import TopicCounts
-from cache.interface import V
-from cache.keys import Key, Ttl
-from cache.serializers import Serializer
 from cache.store.addresses import partition_of
 from cache.store.operation import Operation, R
 from cache.store.rows import Totals
+from cache.values.durations import DEFAULT
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key, Ttl
+from cache.values.serializers import Serializer
 
 DistributedLock = Lock
 """The lock of a key of a `DistributedMap`."""

@@ -11,7 +11,6 @@ from enum import StrEnum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast, overload
 
-from cache.asyncio_cleanup import anyio_shield, cancel_and_wait
 from cache.backends.host import Host
 from cache.backends.maps import run_setup, statement_of
 from cache.cluster.admission.requests import JoinRequest
@@ -37,23 +36,24 @@ from cache.cluster.placement.messages import Wish
 from cache.cluster.placement.table import Table
 from cache.cluster.replication.healing import MergeReport
 from cache.cluster.replication.shelves import shelf_of
-from cache.cluster.scope import Scope
 from cache.cluster.services import NodeContext, Services, build_endpoint
 from cache.cluster.system import system_environment
 from cache.cluster.work_link import WorkLink
-from cache.durations import DEFAULT
-from cache.entries import Processor
 from cache.errors import ClosedError, ConfigError
 from cache.features.processors import Processors
 from cache.features.topics.plain import Topic, TopicCounts, TopicPattern
 from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, ReliableTopic, topic_of
-from cache.forks import watch
-from cache.keys import Ttl
-from cache.logs import GuardedLogger
-from cache.metrics import Metrics
-from cache.serializers import Serializer
+from cache.runtime.asyncio_cleanup import anyio_shield, cancel_and_wait
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 from cache.store.folder import Place
 from cache.upgrades.dumps import find_member_dumps
+from cache.values.durations import DEFAULT
+from cache.values.entries import Processor
+from cache.values.keys import Ttl
+from cache.values.serializers import Serializer
 
 if TYPE_CHECKING:
     from cache.cluster.admission.approvals import Approvals

@@ -14,7 +14,7 @@ from functools import wraps
 from typing import Any, ClassVar, Final, Self, TypeVar, cast
 from weakref import WeakSet
 
-from cache.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved
+from cache.api import Cache, CacheStats, ConnectedCache
 from cache.backends.host import HostCache
 from cache.cluster.config import ClusterConfig
 from cache.cluster.deferred import DeferredLock, DeferredStream, DeferredTopic
@@ -26,18 +26,18 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import NearCache
 from cache.cluster.node import Node
-from cache.cluster.scope import Scope
-from cache.durations import DEFAULT
-from cache.entries import Processor
 from cache.errors import CacheError, ClosedError, NoQuorumError
 from cache.features.processors import Processors
 from cache.features.topics.plain import TopicCounts, check_topic
-from cache.forks import watch
-from cache.interface import Cache, CacheStats, ConnectedCache
-from cache.keys import Key, Ttl
-from cache.logs import GuardedLogger
-from cache.serializers import Serializer
-from cache.values import ValueCodec
+from cache.runtime.asyncio_cleanup import FutureWaiters, anyio_shield, mark_retrieved
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
+from cache.values.durations import DEFAULT
+from cache.values.encoder import ValueCodec
+from cache.values.entries import Processor
+from cache.values.keys import Key, Ttl
+from cache.values.serializers import Serializer
 
 logger = GuardedLogger(__name__)
 

@@ -32,23 +32,23 @@ from cache.cluster.near.messages import Verify
 from cache.cluster.near.serving import verify
 from cache.cluster.placement.coordinator import Coordinator
 from cache.cluster.placement.service import Placement
-from cache.cluster.ports import Ports
 from cache.cluster.replication.service import Replication
 from cache.cluster.replication.shelf import Shelf
-from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.work_link import WorkLink
 from cache.errors import CacheError
 from cache.features.processors import Processors
 from cache.features.stores.operations import PENDING, Adopt
-from cache.metrics import Metrics
+from cache.ports.member import Ports
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 from cache.upgrades.first_cluster import Upgrade
 
 if TYPE_CHECKING:
     from cache.cluster.admission.gate import AdmissionGate
     from cache.cluster.monitoring.observer import Observer
-    from cache.storage.base import Storage
+    from cache.cluster.storage.base import Storage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,16 +8,16 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import TYPE_CHECKING
 
-from cache.clock import SystemClock
 from cache.cluster.config import TlsConfig
 from cache.cluster.discovery.siblings import clock_origin
 from cache.cluster.environment import Environment
 from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.sockets import SocketTransport
-from cache.metrics import Metrics
+from cache.runtime.clock import SystemClock
+from cache.runtime.metrics import Metrics
 
 if TYPE_CHECKING:
-    from cache.storage.base import Identity, Storage
+    from cache.cluster.storage.base import Identity, Storage
 
 
 def system_environment(
@@ -47,7 +47,7 @@ def system_environment(
 
 
 def _storage(data_dir: str, identity: Identity) -> Storage:
-    from cache.storage.sqlite import SqliteStorage  # noqa: PLC0415  see above
+    from cache.cluster.storage.sqlite import SqliteStorage  # noqa: PLC0415  see above
 
     return SqliteStorage(data_dir, identity)
 

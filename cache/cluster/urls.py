@@ -25,7 +25,7 @@ from cache.cluster.discovery.file import PeersFile
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.near.settings import NearCache
 from cache.errors import ConfigError
-from cache.options import (
+from cache.values.options import (
     OBJECT,
     PATH,
     SECONDS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-from cache.asyncio_cleanup import time_limit
+from cache.runtime.asyncio_cleanup import time_limit
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> bool:

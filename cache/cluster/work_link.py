@@ -13,9 +13,9 @@ from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import CallDatabase
 from cache.cluster.relay.messages import Attend, Attended, FindWorker, FoundWorker
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, RemoteProtocolError
+from cache.runtime.scope import Scope
 
 if TYPE_CHECKING:
     from cache.durable.databases.raft.leader import Leader

@@ -13,21 +13,21 @@ from functools import partial
 from threading import RLock
 from typing import Any, Final, Protocol, runtime_checkable
 
-from cache.cached_factory import CachedFactory
-from cache.coroutines import run_at_once
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
 from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
 from cache.decorator.tasks import Work
 from cache.decorator.uncommitted import Uncommitted
-from cache.durations import DEFAULT
-from cache.entries import ABSENT, CacheEntry
 from cache.errors import CodecError
-from cache.flights import Loaded, SingleFlight
-from cache.forks import watch
-from cache.keys import Key, Ttl
-from cache.sharing import IMMUTABLE, private_copy
-from cache.transactions import open_transactions
-from cache.waits import detached_context
+from cache.features.loads.cached_factory import CachedFactory
+from cache.features.loads.flights import Loaded, SingleFlight
+from cache.features.loads.waits import detached_context
+from cache.runtime.coroutines import run_at_once
+from cache.runtime.forks import watch
+from cache.runtime.transactions import open_transactions
+from cache.values.durations import DEFAULT
+from cache.values.entries import ABSENT, CacheEntry
+from cache.values.keys import Key, Ttl
+from cache.values.sharing import IMMUTABLE, private_copy
 
 REFRESH_THREADS: Final = 4
 """Maximum concurrent reloads of one function. Further reloads wait for a thread."""

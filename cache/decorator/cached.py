@@ -23,17 +23,17 @@ from typing import (
     overload,
 )
 
-from cache.coroutines import AsyncCallable, run_at_once
 from cache.decorator.blocking import BlockingCache, BlockingCalls
 from cache.decorator.calls import AsyncCache, AsyncCalls
 from cache.decorator.decisions import Args, Call, Plan
 from cache.decorator.options import CachedOptions, Settings, check_options
 from cache.decorator.policy import CacheInfo
-from cache.entries import ABSENT
 from cache.errors import ConfigError
-from cache.flights import Loaded
-from cache.keys import Key
-from cache.sharing import IMMUTABLE, private_copy
+from cache.features.loads.flights import Loaded
+from cache.runtime.coroutines import AsyncCallable, run_at_once
+from cache.values.entries import ABSENT
+from cache.values.keys import Key
+from cache.values.sharing import IMMUTABLE, private_copy
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")

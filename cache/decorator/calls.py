@@ -9,19 +9,19 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-from cache.asyncio_cleanup import FutureWaiters
-from cache.cached_factory import CachedFactory
 from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
 from cache.decorator.policy import FAULTS, Freshness
 from cache.decorator.pools import load_pool
 from cache.decorator.tasks import BackgroundTasks, Work
 from cache.decorator.waiting import within
-from cache.entries import ABSENT, CacheEntry
-from cache.flights import Loaded, SingleFlight
-from cache.keys import Key, Ttl
-from cache.sharing import IMMUTABLE, private_copy
-from cache.threads import in_thread
-from cache.waits import Waits
+from cache.features.loads.cached_factory import CachedFactory
+from cache.features.loads.flights import Loaded, SingleFlight
+from cache.features.loads.waits import Waits
+from cache.runtime.asyncio_cleanup import FutureWaiters
+from cache.runtime.threads import in_thread
+from cache.values.entries import ABSENT, CacheEntry
+from cache.values.keys import Key, Ttl
+from cache.values.sharing import IMMUTABLE, private_copy
 
 T = TypeVar("T")
 

@@ -29,11 +29,11 @@ from cache.decorator.keys import KeyMaker, Template
 from cache.decorator.options import Settings
 from cache.decorator.policy import FAULTS, CacheInfo, Freshness, Policy
 from cache.decorator.tasks import Work
-from cache.entries import ABSENT, CacheEntry
 from cache.errors import ClosedError, CodecError, ConfigError
-from cache.flights import Loaded, SingleFlight
-from cache.keys import Key
-from cache.sharing import check_reusable, private_copy
+from cache.features.loads.flights import Loaded, SingleFlight
+from cache.values.entries import ABSENT, CacheEntry
+from cache.values.keys import Key
+from cache.values.sharing import check_reusable, private_copy
 
 if TYPE_CHECKING:
     from cache.decorator.results import ResultType

@@ -26,7 +26,7 @@ from zoneinfo import ZoneInfo
 from cache.decorator.arguments import ATOMS, Arguments, canonical_text, digest, own_name, shorten
 from cache.decorator.identity import PROMPT, Definition, Instances, module_name, random_name
 from cache.errors import CodecError, ConfigError
-from cache.keys import Key
+from cache.values.keys import Key
 
 ESCAPE: Final = "%"
 Values = Sequence[Any]  # Any: arguments of functions of any kind

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, TypedDict
 
-from cache.clock import Clock, SystemClock
-from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ConfigError
-from cache.keys import TAGS_MAX, Key, Ttl
+from cache.runtime.clock import Clock, SystemClock
+from cache.values.durations import DEFAULT, Default, parse_ttl
+from cache.values.keys import TAGS_MAX, Key, Ttl
 
 TIMEOUT: Final = 1.0
 """Default timeout in seconds: far above a healthy cluster's latency, and short for a waiting person."""

@@ -19,14 +19,14 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
-from cache.codec import UnusableKeyError
 from cache.decorator.options import Settings
-from cache.durations import Default, parse_ttl
-from cache.entries import CacheEntry
 from cache.errors import NO_RESPONSE, IndeterminateError, LoaderError, RejectedError
-from cache.flights import Loaded
-from cache.keys import Key, Ttl
-from cache.logs import GuardedLogger
+from cache.features.loads.flights import Loaded
+from cache.runtime.logs import GuardedLogger
+from cache.values.codec import UnusableKeyError
+from cache.values.durations import Default, parse_ttl
+from cache.values.entries import CacheEntry
+from cache.values.keys import Key, Ttl
 
 logger = GuardedLogger(__name__)
 

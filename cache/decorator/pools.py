@@ -25,9 +25,9 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from cache.errors import CacheError
-from cache.keys import Key
-from cache.threads import THREADS_MAX, busy_pools
-from cache.waits import Waits, current_waits, reachable
+from cache.features.loads.waits import Waits, current_waits, reachable
+from cache.runtime.threads import THREADS_MAX, busy_pools
+from cache.values.keys import Key
 
 R = TypeVar("R")
 Job = tuple[Future[Any], Callable[[], Any]]  # Any: the result of any function

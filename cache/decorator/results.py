@@ -9,11 +9,17 @@ from functools import cached_property, reduce
 from types import UnionType
 from typing import Any
 
-from cache.codec import Unstorable, decode_value
-from cache.entries import ABSENT, CacheEntry
 from cache.errors import CodecError, ConfigError
-from cache.flights import Loaded
-from cache.value_types import UNRESOLVED, ValueType, annotated_function, evaluate, names_class
+from cache.features.loads.flights import Loaded
+from cache.values.codec import Unstorable, decode_value
+from cache.values.entries import ABSENT, CacheEntry
+from cache.values.value_types import (
+    UNRESOLVED,
+    ValueType,
+    annotated_function,
+    evaluate,
+    names_class,
+)
 
 # Any: results and annotations of every kind, in this whole module.
 

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final  # Any: the results of any work
 
-from cache.asyncio_cleanup import FutureWaiters
 from cache.decorator.policy import REFRESHES_MAX
-from cache.keys import Key
-from cache.waits import detached_context
+from cache.features.loads.waits import detached_context
+from cache.runtime.asyncio_cleanup import FutureWaiters
+from cache.values.keys import Key
 
 TASK_NAME: Final = "cache.refresh"
 

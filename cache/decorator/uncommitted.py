@@ -16,9 +16,9 @@ from typing import Any  # Django's connections, blocking caches, and values of e
 from weakref import WeakValueDictionary, ref
 
 from cache.decorator.decisions import Call, Plan
-from cache.flights import Loaded
-from cache.keys import Key
-from cache.transactions import after_commits
+from cache.features.loads.flights import Loaded
+from cache.runtime.transactions import after_commits
+from cache.values.keys import Key
 
 Place = tuple[tuple[int, ...], Key]
 """The identities of the connections that are inside `atomic`, and a key."""

@@ -11,8 +11,8 @@ from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
 
-from cache.asyncio_cleanup import time_limit
 from cache.errors import OperationTimeoutError, UnavailableError
+from cache.runtime.asyncio_cleanup import time_limit
 
 T = TypeVar("T")
 

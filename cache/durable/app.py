@@ -12,8 +12,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
-from cache.asyncio_cleanup import anyio_shield
-from cache.background import wait_for
+from cache.api import Cache
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.node import Node
 from cache.durable.catalog import Catalog, EntitySpec, TaskSpec
@@ -40,8 +39,9 @@ from cache.durable.tasks import BlockingTask, Task
 from cache.durable.worker.threads import StartThread, start_thread
 from cache.durable.worker.worker import Worker
 from cache.errors import ConfigError, require
-from cache.forks import watch
-from cache.interface import Cache
+from cache.runtime.asyncio_cleanup import anyio_shield
+from cache.runtime.background import wait_for
+from cache.runtime.forks import watch
 from cache.sync import SyncCache
 
 # Any: the application's functions, in this whole module.

@@ -21,7 +21,7 @@ from cache.durable.data.requests import Submit
 from cache.durable.data.rows import Lane, Offer, ScheduleRecord, Terms, shard_of
 from cache.durable.placement import Workers
 from cache.durable.values import PLAIN, Codec, Signature, UnknownFields, check_size, digest_of
-from cache.retries import Backoff
+from cache.runtime.retries import Backoff
 
 # Any: the application's functions and values, in this whole module.
 

@@ -14,8 +14,6 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, TypeVar
 
-from cache.asyncio_cleanup import mark_retrieved
-from cache.cluster.scope import Scope
 from cache.durable.config import AppConfig
 from cache.durable.data.operation import Operation
 from cache.durable.data.queries import ReadEndings
@@ -31,8 +29,10 @@ from cache.errors import (
     RejectedError,
     StorageError,
 )
-from cache.logs import GuardedLogger
-from cache.retries import Backoff
+from cache.runtime.asyncio_cleanup import mark_retrieved
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.retries import Backoff
+from cache.runtime.scope import Scope
 
 # Any: the results of operations of all kinds.
 

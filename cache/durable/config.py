@@ -12,9 +12,9 @@ from cache.cluster.config.checks import require_at_most
 from cache.cluster.config.limits import MIB
 from cache.cluster.transport.inbound import AGE_MAX
 from cache.durable.placement import WEIGHT_MAX, check_labels, check_resources
-from cache.durations import parse_ttl
 from cache.errors import ConfigError, require
-from cache.options import read_fields
+from cache.values.durations import parse_ttl
+from cache.values.options import read_fields
 
 DAY: Final = 86_400.0
 

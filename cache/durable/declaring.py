@@ -10,8 +10,8 @@ from cache.durable.config import Duration, check_name, seconds
 from cache.durable.entities import TASK_MARK
 from cache.durable.placement import Workers, check_priority
 from cache.durable.tasks import Task
-from cache.durations import parse_rate
 from cache.errors import ConfigError, require
+from cache.values.durations import parse_rate
 
 # Any: the application's functions, in this whole module.
 

@@ -9,9 +9,9 @@ import threading
 import traceback
 from typing import Final
 
-from cache.background import loop_thread
-from cache.forks import watch
-from cache.threads import can_set_signal_handler, running_uwsgi, thread_library
+from cache.runtime.background import loop_thread
+from cache.runtime.forks import watch
+from cache.runtime.threads import can_set_signal_handler, running_uwsgi, thread_library
 
 POOL_MODULES: Final = ("multiprocessing.pool", "concurrent.futures.process")
 
@@ -49,7 +49,7 @@ class _Handler:
         if can_set_signal_handler():  # A later handler that has called this one must not run again.
             signal.signal(signal.SIGTERM, self)
         if thread_library() == "gevent":
-            from cache.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
+            from cache.runtime.greenlets import spawn_from_signal  # noqa: PLC0415  # It imports gevent.
 
             spawn_from_signal(self._close)
         else:

@@ -8,7 +8,6 @@ import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Generic, TypeVar, cast
 
-from cache.codec import decode_value
 from cache.durable.catalog import EntitySpec
 from cache.durable.config import NAME_LENGTH_MAX, check_name
 from cache.durable.data.queries import FindEntities
@@ -23,7 +22,8 @@ from cache.durable.values import Failure, digest_of
 from cache.durable.worker.branch import Branch, Decode, current_branch, decode_result
 from cache.durable.worker.step import Step
 from cache.errors import ConfigError, require
-from cache.retries import FOREGROUND
+from cache.runtime.retries import FOREGROUND
+from cache.values.codec import decode_value
 
 # Any: the arguments and results of the application's methods, in this whole module.
 

@@ -14,9 +14,9 @@ from cache.durable.databases.base import Location
 from cache.durable.databases.host.location import OnHost
 from cache.durable.databases.memory import InMemory
 from cache.errors import ConfigError
-from cache.opening import open_cache
-from cache.options import SECRET
 from cache.sync import SyncCache
+from cache.urls import open_cache
+from cache.values.options import SECRET
 
 
 def location_of(

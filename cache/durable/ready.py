@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from io import FileIO
 from typing import Any, Final
 
-from cache.asyncio_cleanup import time_limit
 from cache.durable.config import Duration, seconds
 from cache.durable.errors import Fatal, RetryLaterError, TooLargeError, UsageError
 from cache.durable.frames import own_call_id
-from cache.forks import watch
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.forks import watch
 
 OUTPUT_BYTES_MAX: Final = 256 * 1024
 """Bytes that are kept of the end of a command's stdout, and of its stderr."""

@@ -10,7 +10,6 @@ from typing import Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
-from cache.codec import decode_value
 from cache.durable.client import Client
 from cache.durable.config import check_name, instant
 from cache.durable.data.queries import FindRuns, Page, ReadRuns
@@ -26,6 +25,7 @@ from cache.durable.worker.branch import current_branch, decode_result
 from cache.durable.worker.children import await_result
 from cache.durable.worker.step import Step
 from cache.errors import ConfigError, require
+from cache.values.codec import decode_value
 
 R = TypeVar("R")
 

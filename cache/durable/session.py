@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from weakref import WeakValueDictionary
 
-from cache.asyncio_cleanup import time_limit
 from cache.durable.client import Client
 from cache.durable.config import AppConfig
 from cache.durable.databases.base import Location
 from cache.errors import ClosedError, WrongLoopError
+from cache.runtime.asyncio_cleanup import time_limit
 
 
 class Session:

@@ -13,7 +13,6 @@ from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, NoReturn, TypeVar, overload
 
-from cache.codec import decode_value, encode_value
 from cache.durable.config import Duration, check_name, instant, seconds
 from cache.durable.data.rows import Reported, StepKind, Why
 from cache.durable.entities import TASK_MARK
@@ -24,7 +23,8 @@ from cache.durable.worker.branch import decode_result, require_branch
 from cache.durable.worker.execution import Restarted, Wait
 from cache.durable.worker.step import Step
 from cache.errors import CodecError, require
-from cache.value_types import ValueType
+from cache.values.codec import decode_value, encode_value
+from cache.values.value_types import ValueType
 
 # Any: values of the application, in this whole module.
 

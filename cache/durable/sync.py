@@ -8,7 +8,6 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
 
-from cache.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
 from cache.durable.app import App
 from cache.durable.commits import Deferred
 from cache.durable.config import Duration, seconds
@@ -23,9 +22,10 @@ from cache.durable.statuses import RunStatus
 from cache.durable.tasks import BaseTask
 from cache.durable.worker.branch import Branch
 from cache.errors import ClosedError, WrongLoopError
-from cache.forks import watch
-from cache.threads import late_lock
-from cache.transactions import after_commits, open_transactions
+from cache.runtime.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
+from cache.runtime.forks import watch
+from cache.runtime.threads import late_lock
+from cache.runtime.transactions import after_commits, open_transactions
 
 P = ParamSpec("P")
 R = TypeVar("R")

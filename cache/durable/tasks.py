@@ -13,7 +13,6 @@ from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 import msgspec
 
-from cache.coroutines import AsyncCallable
 from cache.durable.catalog import TaskSpec
 from cache.durable.client import Client
 from cache.durable.config import Duration, check_name, check_run_id, instant, seconds
@@ -29,7 +28,8 @@ from cache.durable.worker.branch import Branch, decode_result, require_branch
 from cache.durable.worker.children import delegate, map_calls
 from cache.durable.worker.step import Step
 from cache.errors import require
-from cache.threads import running_loop
+from cache.runtime.coroutines import AsyncCallable
+from cache.runtime.threads import running_loop
 
 P = ParamSpec("P")
 R = TypeVar("R")

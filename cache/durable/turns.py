@@ -9,8 +9,6 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from cache.asyncio_cleanup import time_limit, time_limit_at
-from cache.codec import encode_value
 from cache.durable.catalog import EntitySpec
 from cache.durable.client import Client
 from cache.durable.data.requests import receipt_of
@@ -20,6 +18,8 @@ from cache.durable.frames import CURRENT, Turn
 from cache.durable.session import Session
 from cache.durable.values import Failure, UnknownFields, digest_of, message_of
 from cache.errors import CodecError, OperationTimeoutError, UnavailableError
+from cache.runtime.asyncio_cleanup import time_limit, time_limit_at
+from cache.values.codec import encode_value
 
 T = TypeVar("T")
 

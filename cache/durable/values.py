@@ -17,10 +17,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from cache.codec import decode_value, encode_value
 from cache.durable.errors import RetryLaterError, TaskFailedError, TooLargeError, is_final
 from cache.errors import CodecError, ConfigError
-from cache.value_types import (
+from cache.values.codec import decode_value, encode_value
+from cache.values.value_types import (
     UNRESOLVED,
     ValueType,
     annotated_function,

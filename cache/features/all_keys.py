@@ -7,20 +7,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.codec import decode_key, is_collection
+from cache.api import V
 from cache.errors import ConfigError
 from cache.features.backend import run_each
 from cache.features.drivers import is_blocking
 from cache.features.entries.operations import Get
 from cache.features.entries.writes import Writes
 from cache.features.loads.operations import note_invalidation
-from cache.globs import check_pattern, key_matcher
-from cache.interface import V
-from cache.keys import Key, check_tags
 from cache.store.eviction import Purge
 from cache.store.operation import Operation
 from cache.store.rows import Rows, Totals
 from cache.store.terms import tag_term
+from cache.values.codec import decode_key, is_collection
+from cache.values.globs import check_pattern, key_matcher
+from cache.values.keys import Key, check_tags
 
 BATCH: Final = 1_000
 BATCH_MAX: Final = 10_000

@@ -8,11 +8,11 @@ from typing import Any, Protocol, TypeVar
 
 from cache.errors import CacheError
 from cache.features.drivers import Tasks
-from cache.keys import Key
 from cache.store.addresses import At
 from cache.store.counts import Tally
 from cache.store.operation import Operation
 from cache.store.policies import Rules
+from cache.values.keys import Key
 
 R = TypeVar("R")
 Wide = TypeVar("Wide", bound=Operation[Any])  # Any: of every result

@@ -6,15 +6,15 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from cache.asyncio_cleanup import time_limit
-from cache.durations import Wait, seconds_of
+from cache.api import Cache, V
 from cache.errors import ClosedError
 from cache.features.drivers import is_blocking
 from cache.features.events import EntryEvent, EntryEvents, EventsMissed
 from cache.features.pipelines import Pipeline
 from cache.features.topics.plain import QUEUE_BYTES_MAX, QUEUE_MAX, TopicMessage
 from cache.features.topics.reliable import ReliableMessage
-from cache.interface import Cache, V
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.values.durations import Wait, seconds_of
 
 if TYPE_CHECKING:
     from cache.features.streams import Stream

@@ -16,8 +16,8 @@ from contextvars import Context
 from types import coroutine
 from typing import Any, Final, Protocol, TypeVar
 
-from cache.asyncio_cleanup import cancel_and_wait, mark_retrieved
-from cache.threads import running_loop, singleton
+from cache.runtime.asyncio_cleanup import cancel_and_wait, mark_retrieved
+from cache.runtime.threads import running_loop, singleton
 
 R = TypeVar("R")
 

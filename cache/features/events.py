@@ -10,16 +10,16 @@ from typing import Any, Final, Literal, Self, get_args
 
 from msgspec.msgpack import Decoder
 
-from cache.codec import decode_key, encode_key, key_starts
 from cache.errors import ConfigError, NotOwnerError
 from cache.features.backend import Backend
 from cache.features.streams import FETCH, Signals, Stream, pack_position, unpack_position
-from cache.keys import Key
 from cache.store.addresses import At
 from cache.store.eviction import Purge
 from cache.store.operation import Operation
 from cache.store.records import PLACE, Message
 from cache.store.rows import CHANGES, FOLLOWERS, Rows
+from cache.values.codec import decode_key, encode_key, key_starts
+from cache.values.keys import Key
 
 EventKind = Literal["created", "updated", "removed", "expired", "evicted", "invalidated"]
 KINDS: Final[tuple[EventKind, ...]] = get_args(EventKind)

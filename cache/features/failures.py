@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cache.errors import BatchError, ClosedError, ConfigError, IndeterminateError, RejectedError
-from cache.keys import Key
+from cache.values.keys import Key
 
 
 def raise_failed(failed: Sequence[tuple[Key, Exception]], count: int, what: str) -> None:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from cache.codec import check_key, decode_value, encode_key, naming_key
-from cache.durations import DEFAULT, Default, parse_ttl
+from cache.api import Cache, V
 from cache.errors import (
     CodecError,
 )
 from cache.features.backend import Backend, Reader
-from cache.interface import Cache, V
-from cache.keys import Key, Ttl
-from cache.serializers import Serializer
 from cache.store.addresses import At
 from cache.store.counts import Calls
-from cache.unusable_values import Unusable
-from cache.values import ValueCodec
+from cache.values.codec import check_key, decode_value, encode_key, naming_key
+from cache.values.durations import DEFAULT, Default, parse_ttl
+from cache.values.encoder import ValueCodec
+from cache.values.keys import Key, Ttl
+from cache.values.serializers import Serializer
+from cache.values.unusable import Unusable
 
 if TYPE_CHECKING:
     from cache.features.loads.loader import Source

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from cache.codec import decode_value, encode_value
 from cache.features.entries.operations import Edit
-from cache.sliding_window import Verdict, slide
+from cache.features.sliding_window import Verdict, slide
 from cache.store.operation import Seconds
 from cache.store.rows import Rows
+from cache.values.codec import decode_value, encode_value
 
 
 class Hit(Edit[Verdict], frozen=True):

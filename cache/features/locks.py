@@ -15,13 +15,13 @@ from typing import Final, Self
 from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
 
-from cache.durations import Wait, lease_of, seconds_of
 from cache.errors import CacheError, LockLostError, LockTimeoutError, OverloadedError, RejectedError
 from cache.features.backend import Backend
 from cache.features.drivers import Timer, is_blocking
 from cache.store.addresses import At
 from cache.store.operation import Operation, Seconds
 from cache.store.rows import Rows
+from cache.values.durations import Wait, lease_of, seconds_of
 
 LOCKS: Final = "locks:"
 

@@ -7,9 +7,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
-from cache.codec import is_collection
-from cache.durations import Wait
-from cache.entries import CacheStats
+from cache.api import V
 from cache.errors import ConfigError
 from cache.features.backend import Backend
 from cache.features.collections.handles import Site
@@ -21,15 +19,17 @@ from cache.features.loads.handle import Loads
 from cache.features.locks import Lock
 from cache.features.processors import Processing, Processors
 from cache.features.queries.handle import Queries
+from cache.features.sliding_window import Verdict
 from cache.features.topics.plain import CountListeners, TopicCounts, TopicPattern
 from cache.features.topics.reliable import CAPACITY, CAPACITY_BYTES, topic_of
-from cache.interface import V
-from cache.keys import Key, Ttl
-from cache.sliding_window import Verdict
 from cache.store.addresses import TOPICS
 from cache.store.eviction import Count
 from cache.store.operation import Operation, R
 from cache.store.rows import Totals
+from cache.values.codec import is_collection
+from cache.values.durations import Wait
+from cache.values.entries import CacheStats
+from cache.values.keys import Key, Ttl
 
 
 class SharedMap(Queries[V], Loads[V], Processing[V]):

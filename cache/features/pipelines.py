@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar
 
-from cache.durations import DEFAULT
-from cache.entries import V
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 from cache.features.drivers import is_blocking
 from cache.features.failures import raise_failed
-from cache.keys import Key, Ttl, check_plain_key
+from cache.values.durations import DEFAULT
+from cache.values.entries import V
+from cache.values.keys import Key, Ttl, check_plain_key
 
 T = TypeVar("T")
 

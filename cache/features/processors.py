@@ -12,16 +12,16 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from cache.codec import decode_key, decode_value, encode_value
-from cache.durations import DEFAULT, Default, parse_ttl
-from cache.entries import Processor
+from cache.api import V
 from cache.errors import ConfigError, OverloadedError, UnknownProcessorError
 from cache.features.drivers import sleep
 from cache.features.entries.operations import Edit
 from cache.features.entries.reads import Reads
-from cache.interface import V
-from cache.keys import Key, Ttl
 from cache.store.rows import Entry, Rows
+from cache.values.codec import decode_key, decode_value, encode_value
+from cache.values.durations import DEFAULT, Default, parse_ttl
+from cache.values.entries import Processor
+from cache.values.keys import Key, Ttl
 
 RESERVED: Final = "cache."
 """Name prefix of the built-in processors."""

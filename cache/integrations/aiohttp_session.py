@@ -10,9 +10,9 @@ from typing import Any, Final  # `AbstractStorage` checks its own options.
 from aiohttp import web
 from aiohttp_session import AbstractStorage, Session
 
+from cache.api import Cache
 from cache.integrations.stored import digest
-from cache.interface import Cache
-from cache.keys import Ttl
+from cache.values.keys import Ttl
 
 ENDED: Final = "{}"
 """The record of an ended session, as in the storages of aiohttp-session."""

@@ -6,10 +6,10 @@ import hashlib
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any  # ASGI messages mix types.
 
+from cache.api import Cache
 from cache.integrations import http_rules as rules
 from cache.integrations.http_guard import Guard
 from cache.integrations.http_store import Resource, Response
-from cache.interface import Cache
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]

@@ -10,9 +10,9 @@ from typing import Any  # cachelib stores values of every type.
 from cachelib import BaseCache
 from cachelib.serializers import BaseSerializer
 
-from cache.entries import ABSENT
 from cache.integrations.stored import add, incr, load, pack, read, read_many, store, store_many
 from cache.sync import SyncCache
+from cache.values.entries import ABSENT
 
 Timeout = int | timedelta | None
 

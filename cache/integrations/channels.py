@@ -18,14 +18,14 @@ from typing import Any, Final  # A message holds values of any type.
 from channels.exceptions import ChannelFull
 from channels.layers import BaseChannelLayer
 
-from cache.asyncio_cleanup import shielded, time_limit
+from cache.api import Cache
+from cache.backends.local.base import InProcessCache
 from cache.errors import CacheError, ConfigError, OverloadedError
 from cache.features.collections.handles import List, SortedSet
 from cache.features.drivers import Tasks
 from cache.features.topics.plain import Topic
-from cache.interface import Cache
-from cache.local.base import InProcessCache
-from cache.logs import GuardedLogger
+from cache.runtime.asyncio_cleanup import shielded, time_limit
+from cache.runtime.logs import GuardedLogger
 from cache.sync import SyncCache
 
 logger = GuardedLogger(__name__)

@@ -19,14 +19,14 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 
-from cache.durations import parse_ttl
-from cache.entries import ABSENT
 from cache.errors import ConfigError, IndeterminateError, RejectedError, WrongTypeError
 from cache.integrations.entry_lock import EntryLock
 from cache.integrations.stored import add, incr, load, pack, read, read_many, store, store_many
-from cache.logs import GuardedLogger
-from cache.options import FLAG, SECONDS, or_none, read_options, split_url
+from cache.runtime.logs import GuardedLogger
 from cache.sync import SyncCache
+from cache.values.durations import parse_ttl
+from cache.values.entries import ABSENT
+from cache.values.options import FLAG, SECONDS, or_none, read_options, split_url
 
 logger = GuardedLogger(__name__)
 

@@ -9,9 +9,9 @@ import time
 from types import SimpleNamespace
 from typing import Any, Self  # Any: the cache holds other values, too
 
+from cache.api import CacheEntry
+from cache.backends.local import NullCache
 from cache.errors import LockLostError, LockTimeoutError
-from cache.interface import CacheEntry
-from cache.local import NullCache
 from cache.sync import SyncCache
 
 

@@ -10,10 +10,10 @@ from fastapi import HTTPException, Request
 from fastapi.requests import HTTPConnection
 from starlette.routing import Host, Mount
 
+from cache.api import Cache
 from cache.errors import CodecError
 from cache.integrations.rate import Limiter
-from cache.interface import Cache
-from cache.keys import Key, check_plain_key
+from cache.values.keys import Key, check_plain_key
 
 
 def _address(request: Request) -> str:

@@ -6,13 +6,13 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any  # Stored records mix types.
 
+from cache.api import Cache
 from cache.decorator.options import check_options
 from cache.decorator.policy import Policy
 from cache.decorator.tasks import BackgroundTasks, Work
 from cache.decorator.waiting import within
 from cache.errors import CacheError
-from cache.interface import Cache
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

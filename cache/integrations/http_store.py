@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any  # Scopes and stored records mix types.
 
+from cache.api import Cache
 from cache.integrations import http_rules as rules
 from cache.integrations.http_guard import Guard
 from cache.integrations.stored import digest
-from cache.interface import Cache
 
 Response = tuple[int, rules.Headers, bytes]
 """(status, headers, body)."""

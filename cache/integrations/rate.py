@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any, Final  # The cache may hold other values, too.
 
-from cache.durations import parse_rate
+from cache.api import Cache
+from cache.backends.local import NullCache
 from cache.errors import ConfigError
+from cache.features.sliding_window import Verdict, slide
 from cache.integrations.stored import digest
-from cache.interface import Cache
-from cache.keys import Key
-from cache.local import NullCache
-from cache.sliding_window import Verdict, slide
 from cache.sync import SyncCache
+from cache.values.durations import parse_rate
+from cache.values.keys import Key
 
 KEY_LENGTH_MAX: Final = 1024
 """A longer key is hashed, because a caller may choose it."""

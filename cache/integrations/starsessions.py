@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from starsessions import SessionStore
 
-from cache.durations import DEFAULT
+from cache.api import Cache
 from cache.integrations.stored import digest
-from cache.interface import Cache
-from cache.keys import Ttl
+from cache.values.durations import DEFAULT
+from cache.values.keys import Ttl
 
 
 class Store(SessionStore):

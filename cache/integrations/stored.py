@@ -8,12 +8,12 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any  # Frameworks store values of every type.
 
-from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError, WrongTypeError
-from cache.flights import Loaded
-from cache.keys import INT64_MAX, INT64_MIN
+from cache.features.loads.flights import Loaded
 from cache.sync import SyncCache
-from cache.unusable_values import Unusable
+from cache.values.entries import ABSENT
+from cache.values.keys import INT64_MAX, INT64_MIN
+from cache.values.unusable import Unusable
 
 
 def pack(value: object, dumps: Callable[[Any], bytes | None]) -> int | bytes | None:

@@ -17,14 +17,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote
 
-from cache.asyncio_cleanup import time_limit
-from cache.background import _runner
-from cache.cluster.scope import Scope
 from cache.errors import CacheError
 from cache.features.drivers import drive, sleep
-from cache.file_locks import lock_file, unlock_file
-from cache.forks import watch
-from cache.logs import GuardedLogger
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.background import _runner
+from cache.runtime.file_locks import lock_file, unlock_file
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 from cache.store.stating import AT, ReadSettings
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 logger = GuardedLogger(__name__)
 
-MODULES: Final = {"resp": "cache.ports.redis", "http": "cache.ports.http"}
+MODULES: Final = {"resp": "cache.ports.redis.role", "http": "cache.ports.http.role"}
 """The module with each role's `open_port`. Only the process that gets the role imports it."""
 
 INTERVAL: Final = 0.1

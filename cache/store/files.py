@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 import apsw
 
 from cache.errors import IndeterminateError, OverloadedError, UnavailableError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 from cache.store import machine
 from cache.store.addresses import SHARD_SHIFT, SHARDS, At, locate, parts
 from cache.store.eviction import Eviction

@@ -20,10 +20,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from cache.clock import SystemClock
 from cache.errors import ConfigError, UnavailableError
-from cache.file_owners import make_folders
-from cache.logs import GuardedLogger
+from cache.runtime.clock import SystemClock
+from cache.runtime.file_owners import make_folders
+from cache.runtime.logs import GuardedLogger
 from cache.store import machine
 from cache.store.header import (
     BORN_AT,

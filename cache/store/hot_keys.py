@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.msgpack import decode, encode
 
-from cache.codec import encode_key
-from cache.keys import Key
 from cache.store.policies import HIDDEN
+from cache.values.codec import encode_key
+from cache.values.keys import Key
 
 if TYPE_CHECKING:
     from cache.store.rows import Rows

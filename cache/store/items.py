@@ -13,8 +13,8 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from cache.codec import COLLECTION
 from cache.store.records import Run
+from cache.values.codec import COLLECTION
 
 # ruff: noqa: S608  (statements contain only our own constants, and values are bound)
 

@@ -14,7 +14,6 @@ from typing import Any, Final, Protocol, TypeVar
 import apsw
 from msgspec.msgpack import decode, encode
 
-from cache.codec import is_collection
 from cache.store.addresses import IN_SHARD, IN_SLOT, SHARD_SHIFT, SLOT_SHIFT, At, spans_of
 from cache.store.changes import (
     ENTRY,
@@ -45,6 +44,7 @@ from cache.store.rows import (
     Totals,
 )
 from cache.store.schema import MAP_SHIFT, PROBE_BITS, member_schema, weight
+from cache.values.codec import is_collection
 
 # ruff: noqa: S608  (statements contain only our own constants, and values are bound)
 

@@ -9,10 +9,10 @@ from dataclasses import dataclass, fields, replace
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
-from cache.durations import DEFAULT, Default, parse_ttl
 from cache.errors import ConfigError, require
-from cache.keys import Ttl
-from cache.options import CAPACITY, WHOLE, or_none
+from cache.values.durations import DEFAULT, Default, parse_ttl
+from cache.values.keys import Ttl
+from cache.values.options import CAPACITY, WHOLE, or_none
 
 OLDEST: Final = "oldest"
 LRU: Final = "lru"

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from cache.errors import ConfigError
-from cache.file_owners import check_owners
+from cache.runtime.file_owners import check_owners
 
 FOLDER: Final = "cachegrid"
 OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO

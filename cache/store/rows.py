@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 import apsw
 from msgspec.msgpack import decode, encode
 
-from cache.codec import COLLECTION, is_collection, key_starts, require_plain
 from cache.errors import OverloadedError
 from cache.store.addresses import IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.header import READ_MASK, STAMP_SHIFT, Header
@@ -24,6 +23,7 @@ from cache.store.records import Logs, Records, after_prefix, number_of
 from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, WATCH_MAPS, weight
 from cache.store.settings import Settings
 from cache.store.terms import TAG, field_terms, tag_term
+from cache.values.codec import COLLECTION, is_collection, key_starts, require_plain
 
 if TYPE_CHECKING:
     from cache.store.operation import Operation

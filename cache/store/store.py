@@ -15,9 +15,6 @@ from typing import Final, Protocol, TypeVar
 
 import apsw
 
-from cache.clock import Clock, SystemClock
-from cache.codec import encode_key
-from cache.entries import UNKNOWN
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -26,8 +23,9 @@ from cache.errors import (
     RejectedError,
     UnavailableError,
 )
-from cache.forks import watch
-from cache.keys import Key
+from cache.runtime.clock import Clock, SystemClock
+from cache.runtime.forks import watch
+from cache.runtime.threads import singleton
 from cache.store import machine
 from cache.store.addresses import At, parts
 from cache.store.counts import AddCalls, Tally
@@ -38,7 +36,9 @@ from cache.store.operation import Check, Operation
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
 from cache.store.stating import AT, LimitIdleTimes, ReadSettings, State
-from cache.threads import singleton
+from cache.values.codec import encode_key
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key
 
 R = TypeVar("R")
 

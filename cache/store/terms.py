@@ -16,9 +16,9 @@ from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 
-from cache.codec import decode_value, is_collection
 from cache.errors import CodecError
-from cache.msgpack_extensions import ORDERED, without_numpy
+from cache.values.codec import decode_value, is_collection
+from cache.values.msgpack_extensions import ORDERED, without_numpy
 
 Rank = tuple[int, Any]
 """The sort key of a value: (number of its type, value)."""

@@ -19,15 +19,15 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, Final, Self
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
 from cache.errors import CacheError
-from cache.keys import Key
+from cache.runtime.asyncio_cleanup import time_limit
 from cache.testing.consensus import GroupView
 from cache.testing.members import ClientHandle, MemberHandle
 from cache.testing.worlds.base import ClusterWorld, UnsupportedFaultError
+from cache.values.keys import Key
 
 POLL_INTERVAL: Final = 0.02
 

@@ -6,16 +6,16 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
+from cache.api import CacheEntry
 from cache.cluster.client.client import ClientStats, ClusterClient
 from cache.cluster.client.gateway import call_method
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps import DistributedMap
 from cache.cluster.node import Node
 from cache.cluster.raft.status import GroupInfo
-from cache.codec import encode_key
-from cache.durations import DEFAULT
-from cache.interface import CacheEntry
-from cache.keys import K, Key
+from cache.values.codec import encode_key
+from cache.values.durations import DEFAULT
+from cache.values.keys import K, Key
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from cache.cluster.config import MapStore
-from cache.keys import Key
+from cache.values.keys import Key
 
 
 class RecordingStore(MapStore):

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from cache.background import Call, wait_for
 from cache.durable import App
 from cache.durable.config import AppConfig
 from cache.durable.data.members import Remove
@@ -19,6 +18,7 @@ from cache.durable.data.queries import ReadRuns
 from cache.durable.databases.base import Database
 from cache.durable.databases.memory import InMemory, MemoryDatabase
 from cache.errors import ConfigError
+from cache.runtime.background import Call, wait_for
 from cache.testing.sim.world import World
 
 T = TypeVar("T")

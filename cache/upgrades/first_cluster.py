@@ -32,7 +32,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 from cache.store.addresses import SHARD_SHIFT, At, locate_in_cluster, partition_of, parts
 from cache.store.header import SETTINGS
 from cache.store.operation import Operation

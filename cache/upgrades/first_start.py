@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from cache.errors import ConfigError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 from cache.store.addresses import SHARD_SHIFT, At, locate, parts
 from cache.store.files import Files
 from cache.store.settings import Statement

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from cache.keys import INT64_MAX
+from cache.values.keys import INT64_MAX
 
 _UNOWNED: Final = (0, "")
 

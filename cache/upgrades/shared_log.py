@@ -29,8 +29,8 @@ from cache.cluster.discovery.siblings import host_label
 from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import AppliedState
 from cache.errors import ConfigError, UnavailableError
-from cache.file_locks import lock_file, unlock_file
-from cache.folders import sync_data, sync_folder
+from cache.runtime.file_locks import lock_file, unlock_file
+from cache.runtime.folders import sync_data, sync_folder
 
 MARK_BYTES: Final = 8
 RECEIPT_MARK: Final = b"flushed\n"

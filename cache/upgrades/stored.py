@@ -1,6 +1,7 @@
 """The things that dumps hold.
 
-Keys and values are encoded as by `cache.codec`, and a value has no tags. A version or token is on the scale
+Keys and values are encoded as by `cache.values.codec`, and a value has no tags. A version or token is on
+the scale
 of wall milliseconds << 16. A `ttl` is the seconds left at the time of reading, or `math.inf`.
 """
 

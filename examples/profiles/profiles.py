@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from cache.interface import Cache
+from cache.api import Cache
 
 Profile = dict[str, str]
 

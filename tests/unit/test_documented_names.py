@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.documented_names import ROOT, is_documented
+from tests.support.documented_names import ROOT, is_documented
 
 
 @pytest.mark.parametrize(
@@ -17,15 +17,15 @@ from tests.documented_names import ROOT, is_documented
         ("from {}.integrations.django import Cache", True),
         ("from {}.flights import Loaded", True),
         ("from {}.errors import CacheError", True),
-        ("from {}.codec import encode_key", False),
-        ("from {} import codec", False),
+        ("from {}.values.codec import encode_key", False),
+        ("from {} import store", False),
         ("from {}.integrations.django import _hidden", False),
-        ("import {0}\ndef test():\n    import {0}.codec", False),
-        ("import {0}\nPROGRAM = 'from {0}.codec import RAW'", False),
+        ("import {0}\ndef test():\n    import {0}.values.codec", False),
+        ("import {0}\nPROGRAM = 'from {0}.values.codec import RAW'", False),
         ("import {}lib", False),
-        ("from tests.releases.application import Work", True),
-        ("from tests.unit.test_codec import test", False),
-        ("from tests.ports import free_port", False),
+        ("from tests.integration.releases.application import Work", True),
+        ("from tests.unit.values.test_codec import test", False),
+        ("from tests.support.ports import free_port", False),
     ],
 )
 def test_a_file_is_documented_if_all_its_imports_are(
@@ -36,6 +36,8 @@ def test_a_file_is_documented_if_all_its_imports_are(
     assert wanted == is_documented(tmp_path / "test_it.py")
 
 
-@pytest.mark.parametrize("name", ["contract/test_contract.py", "releases/test_stored_data.py"])
+@pytest.mark.parametrize(
+    "name", ["unit/contract/test_contract.py", "integration/releases/test_stored_data.py"]
+)
 def test_the_specifications_are_documented(name: str) -> None:
     assert is_documented(ROOT / "tests" / name)

@@ -18,7 +18,7 @@ from cache.cluster.client.cache import ClientCache
 from cache.cluster.near.settings import NearCache
 from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
-from cache.opening import LOCAL_OPTIONS
+from cache.urls import LOCAL_OPTIONS
 
 ROOT = Path(__file__).parents[2]
 CLUSTER = "cluster://127.0.0.1:7400/users"
@@ -333,7 +333,7 @@ def test_what_is_wrong_is_named_with_what_there_is(url: str, text: str) -> None:
 def test_importing_the_package_takes_no_time() -> None:
     """Submodules load on first use, so that `import cache` takes less than 100 ms."""
     program = (
-        "import sys, cache; before = {'asyncio', 'msgspec', 'cache.local'} & {*sys.modules};"
+        "import sys, cache; before = {'asyncio', 'msgspec', 'cache.backends.local'} & {*sys.modules};"
         "cache.open('local://'); print(before, 'cache.cluster' in sys.modules)"
     )
     done = subprocess.run(

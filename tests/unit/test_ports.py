@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests import ports
-from tests.ports import free_port, free_ports
+from tests.support import ports
+from tests.support.ports import free_port, free_ports
 
 
 def test_two_processes_get_different_ports() -> None:
-    program = "from tests.ports import free_port; print(*[free_port() for _ in range(50)])"
+    program = "from tests.support.ports import free_port; print(*[free_port() for _ in range(50)])"
     root = Path(ports.__file__).parents[1]
 
     first, second = (

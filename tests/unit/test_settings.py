@@ -15,7 +15,7 @@ from cache.cli.options import target_options
 from cache.cli.working import worker
 from cache.cluster import ClusterConfig, DnsPeers, EtcdPeers, PeersFile
 from cache.durable import App, AppConfig
-from cache.durations import parse_rate
+from cache.values.durations import parse_rate
 
 PAGES = "cluster://siblings/shop/pages"
 MEMBER = "cluster://127.0.0.1:0/shop"

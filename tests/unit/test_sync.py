@@ -22,12 +22,12 @@ import pytest
 
 from cache import cached
 from cache import open as open_cache
-from cache.background import LoopThread, loop_thread, submit, wait_for
+from cache.api import Cache
+from cache.backends.engines import FactoryRelay
 from cache.cluster import ClusterConfig
 from cache.cluster.config import LimitsConfig
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.opened import ClusterCache
-from cache.engines import FactoryRelay
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -39,11 +39,11 @@ from cache.errors import (
     WrongLoopError,
 )
 from cache.features.loads import loader
-from cache.flights import Loaded
-from cache.interface import Cache
+from cache.features.loads.flights import Loaded
 from cache.local import LocalCache
-from cache.serializers import SignedPickle
+from cache.runtime.background import LoopThread, loop_thread, submit, wait_for
 from cache.sync import SCAN_KEYS, SyncCache
+from cache.values.serializers import SignedPickle
 
 THREADS: Final = 50
 PATIENCE: Final = 10.0
@@ -227,7 +227,7 @@ def test_an_interruption_as_a_cluster_load_starts_frees_the_key(
 
     cluster.get("k")
     with monkeypatch.context() as patch:
-        patch.setattr("cache.engines.submit", interrupted)
+        patch.setattr("cache.backends.engines.submit", interrupted)
         with pytest.raises(KeyboardInterrupt):
             cluster.get_or_set("k", lambda: 1)
 
@@ -240,7 +240,7 @@ def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_a_call(
     loads: bool, cluster: SyncCache[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop would otherwise block on a lock of the interrupted call, and the member could not leave."""
-    for module in ("background", "engines"):
+    for module in ("runtime.background", "backends.engines"):
         monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.0001)
     loop = loop_thread().loop()
 
@@ -303,7 +303,7 @@ def test_the_caller_does_not_free_a_finished_scan(monkeypatch: pytest.MonkeyPatc
 
 def test_an_interruption_cancels_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """The task would otherwise keep running without a caller."""
-    monkeypatch.setattr("cache.background.DEADLOCK_CHECK_INTERVAL", 0.0001)
+    monkeypatch.setattr("cache.runtime.background.DEADLOCK_CHECK_INTERVAL", 0.0001)
     monkeypatch.setattr(LoopThread, "check_deadlock", Mock(side_effect=KeyboardInterrupt))
     call = submit(loop_thread().loop(), asyncio.Event().wait)
 
@@ -323,7 +323,7 @@ def test_a_call_during_an_import_that_the_loop_needs_raises(
     """`pickle` waits on the loop until the module of the class is imported, and the import waits for it."""
     (tmp_path / "rates.py").write_text(f"from holder import shop\nclass Rates: ...\n{call}")
     monkeypatch.syspath_prepend(tmp_path)
-    for module in ("background", "engines"):
+    for module in ("runtime.background", "backends.engines"):
         monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.005)
 
     with SyncCache[Any].open(URLS["cluster"], serializer=SignedPickle(b"k" * 32)) as shop:
@@ -337,7 +337,7 @@ def test_a_call_in_a_logging_handler_that_the_loop_needs_raises(
     method: str, argument: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The loop logs, so it waits for the handler's lock, whose holder waits for the loop."""
-    for module in ("background", "engines"):
+    for module in ("runtime.background", "backends.engines"):
         monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.005)
     handled: list[str] = []
 
@@ -683,7 +683,7 @@ def test_an_interrupted_release_frees_the_lock(
 
     lock = getattr(cluster, kind)("k", wait=PATIENCE)
     with pytest.raises(KeyboardInterrupt), lock:
-        monkeypatch.setattr("cache.engines.submit", interrupt)
+        monkeypatch.setattr("cache.backends.engines.submit", interrupt)
     assert not lock.locked()
 
 
@@ -852,7 +852,7 @@ def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A loop discards its pending callbacks when it closes."""
-    for module in ("background", "engines"):
+    for module in ("runtime.background", "backends.engines"):
         monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.0001)
     monkeypatch.setattr(
         LoopThread, "check_deadlock", Mock(side_effect=AssertionError("still waits"))

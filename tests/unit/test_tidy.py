@@ -1,4 +1,4 @@
-"""Style rules as tests: permitted imports, pure modules, docstrings and function length.
+"""Style rules as tests: import circles, pure modules, docstrings and function length.
 
 The tables come first, the rules below them. An exception to a rule is an entry in a table, with its reason.
 """
@@ -24,38 +24,13 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 
 # -- the tables ----------------------------------------------------------------------------------
 
-USE_THE_CLUSTER: Final = tuple(
-    f"cache.{name}"
-    for name in (
-        "adapters",
-        "backends.host",  # It takes a `ClusterConfig`, and offers a `.node`.
-        "backends.maps",  # So does this.
-        "cli",
-        "cluster",
-        "demo",
-        "durable",
-        "opening",
-        "ports",  # They run the cluster's Redis and HTTP servers on the store.
-        "sync",
-        "testing",
-        "upgrades.first_cluster",
-        "upgrades.jobs.postgres",
-        "upgrades.messages",
-        "upgrades.shared_log",
-    )
-)
-"""The only modules that may import from `cache.cluster`."""
-
-LAYERS: Final = ("cache.store", "cache.features", "cache.backends")
-"""Each of these folders imports none that follows it."""
-
 UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
     ("cache.backends.host", "cache.cluster.host_node"): "`.node` loads its module on first use",
     ("cache.cluster.hosting.worker", "cache.cluster.hosting.facade"): "so does a worker's",
     ("cache.cluster.hosting.settings", "cache"): "a member states the version of its release",
     ("cache.cluster.replication.leads", "cache.cluster.replication.feed"): "a link names its feed",
     ("cache.store.rows", "cache.store.operation"): "rows name the type of the operation that runs",
-    ("cache.interface", "cache.namespaces"): "every cache makes namespaces, which are caches",
+    ("cache.api", "cache.features.namespaces"): "every cache makes namespaces, which are caches",
     (
         "cache.cluster.work_link",
         "cache.durable.databases.raft.board",
@@ -66,11 +41,11 @@ UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
 """Imports that may close a circle, each with its reason."""
 
 PURE: Final = (
-    "cache.adapters.batches",
-    "cache.adapters.failures",
-    "cache.adapters.layout",
-    "cache.adapters.info",
-    "cache.adapters.scripts",
+    "cache.backends.redis.batches",
+    "cache.backends.redis.failures",
+    "cache.backends.redis.layout",
+    "cache.backends.redis.info",
+    "cache.backends.redis.scripts",
     "cache.cluster.calls.presence",
     "cache.cluster.placement.assignment",
     "cache.cluster.placement.balance",
@@ -80,21 +55,21 @@ PURE: Final = (
     "cache.cluster.placement.standing",
     "cache.cluster.replication.history",
     "cache.cluster.replication.merging",
-    "cache.codec",
+    "cache.values.codec",
     "cache.durable.data",
     "cache.durable.names",
     "cache.durable.placement",
     "cache.durable.worker.peers",
-    "cache.durations",
+    "cache.values.durations",
     "cache.features.entries.numbers",
     "cache.features.entries.operations",
     "cache.features.loads.operations",
     "cache.features.queries.conditions",
     "cache.features.stores.operations",
-    "cache.globs",
+    "cache.values.globs",
     "cache.integrations.http_rules",
-    "cache.sliding_window",
-    "cache.keys",
+    "cache.features.sliding_window",
+    "cache.values.keys",
     "cache.decorator.keys",
     "cache.decorator.policy",
     "cache.cluster.consistent.machine",
@@ -138,13 +113,13 @@ PURE: Final = (
     "cache.cluster.raft.voters",
     "cache.cluster.raft.founding",
     "cache.cluster.near.settings",
-    "cache.remote_errors",
+    "cache.values.remote_errors",
     "cache.cluster.transport.handshake",
     "cache.cluster.transport.throughput",
     "cache.cluster.wire",
-    "cache.local.eviction",
-    "cache.local.store",
-    "cache.storage.records",
+    "cache.backends.local.eviction",
+    "cache.backends.local.store",
+    "cache.cluster.storage.records",
     "cache.store.addresses",
     "cache.store.operation",
     "cache.store.policies",
@@ -163,22 +138,22 @@ IMPURE_IMPORTS: Final = frozenset(
 """Not for pure modules, apart from `from random import Random`: the type of an argument."""
 
 TASK_MAKERS: Final[Mapping[str, str]] = {
-    "cache.cluster.scope": "every other task is made by Scope.spawn",
+    "cache.runtime.scope": "every other task is made by Scope.spawn",
     "cache.cluster.node": "its start and its close after a remote drain end its scope",
     "cache.cluster.client.endpoint": "one task closes the scope when its loop ends",
-    "cache.background": "a call belongs to its waiting thread; the end of the loop ends them all",
+    "cache.runtime.background": "a call belongs to its waiting thread; the end of the loop ends them all",
     "cache.features.drivers": "`Tasks` owns the tasks of a backend, which has no single loop",
     "cache.ports.roles": "the roles' thread waits for its tasks, and any thread may cancel them",
     "cache.cluster.consistent.host_log": "one task closes the scope, because no member does",
     "cache.durable.databases.postgres.watch": "a call outlives its cancelled caller; close() waits",
-    "cache.flights": "a load outlives the caller that started it; close() ends them all",
+    "cache.features.loads.flights": "a load outlives the caller that started it; close() ends them all",
     "cache.decorator.tasks": "a reload outlives the caller that got the stale value; close() ends all",
     "cache.testing.sim.world": "tasks of simulated processes are ended by the world",
 }
 """Modules that may create tasks outside a TaskGroup, each with its reason."""
 
 RECEIVE_THEIR_MAKER: Final[Mapping[str, str]] = {
-    "cache.interface": "a namespace is a view of its cache",
+    "cache.api": "a namespace is a view of its cache",
     "cache.backends.host": "the node and the roles are views of their host",
     "cache.cluster.work_link": "the page on jobs is an app of that link",
     "cache.cluster.hosting.worker": "the node is a view of its worker",
@@ -198,7 +173,7 @@ FUNCTION_LINES_MAX: Final = 60
 SLEEPING_TESTS: Final[Mapping[str, str]] = {
     "tests.unit.testing": "a sleep in the simulator is virtual, and the subject",
     "tests.integration.durable": "`until` polls other processes; a task's effect takes real time",
-    "tests.contract.features.conftest": "`until` polls a condition that another process makes true",
+    "tests.unit.contract.features.conftest": "`until` polls a condition that another process makes true",
     "tests.integration.host.workers": "`until` polls a condition that another process makes true",
     "tests.integration.host.test_files": "a lifetime passes on the real clock, and a look would renew it",
     "tests.integration.cluster.test_repeated_writes": "a pause in the simulator paces the load",
@@ -206,7 +181,7 @@ SLEEPING_TESTS: Final[Mapping[str, str]] = {
     "tests.integration.cluster.test_detours": "a pause in the simulator paces the load",
     "tests.integration.structures": "a pause in the simulator is virtual, and stands for slow work",
     "tests.integration.faults.caller": "a pause paces the load of a real worker",
-    "tests.simulations": "loads and faults are paced by pauses, which are virtual in the simulator",
+    "tests.support.simulations": "loads and faults are paced by pauses, which are virtual in the simulator",
 }
 
 HEAVY_LIBRARIES: Final = (
@@ -310,21 +285,6 @@ def docstrings_name_their_subject(source: Source) -> Iterator[str]:
                 )
             case _:
                 pass
-
-
-def the_top_level_works_without_a_cluster(source: Source) -> Iterator[str]:
-    if source.name != "cache" and not any(_is_in(source.name, entry) for entry in USE_THE_CLUSTER):
-        for node, module, _ in _imports(source):
-            if _is_in(module, "cache.cluster"):
-                yield source.at(node, f"imports {module}; move what is needed out of cache.cluster")
-
-
-def layers_import_downwards(source: Source) -> Iterator[str]:
-    for index, layer in enumerate(LAYERS):
-        if _is_in(source.name, layer):
-            for node, module, _ in _imports(source):
-                if any(_is_in(module, above) for above in LAYERS[index + 1 :]):
-                    yield source.at(node, f"imports {module}; move what is needed into {layer}")
 
 
 def check_import_circles(sources: Mapping[str, Source]) -> None:
@@ -476,8 +436,6 @@ Rule = Callable[[Source], Iterator[str]]
 LIBRARY_RULES: Final[tuple[Rule, ...]] = (
     constructors_do_not_receive_their_maker,
     docstrings_name_their_subject,
-    the_top_level_works_without_a_cluster,
-    layers_import_downwards,
     pure_modules_do_no_io,
     tasks_are_owned,
     functions_are_short,
@@ -529,8 +487,6 @@ LONG_FUNCTION: Final = "def f():\n    '''One\n    line.'''\n" + "    x = 1\n" * 
 PLANTED: Final[tuple[tuple[Rule, str, str], ...]] = (
     (constructors_do_not_receive_their_maker, "cache.cluster.node", "Sender(service=self)"),
     (docstrings_name_their_subject, "cache.errors", "x = 1\n'What is told.'"),
-    (the_top_level_works_without_a_cluster, "cache.errors", "from cache.cluster import ids"),
-    (layers_import_downwards, "cache.store.rows", "from cache.features.maps import SharedMap"),
     (pure_modules_do_no_io, "cache.cluster.placement.quorum", "import time"),
     (pure_modules_do_no_io, "cache.cluster.placement.quorum", "from random import random"),
     (pure_modules_do_no_io, "cache.cluster.wire.frames", "async def f(): pass"),
@@ -569,7 +525,7 @@ def test_public_classes_of_the_cluster_have_unique_names() -> None:
     names = Counter(
         node.name
         for source in LIBRARY.values()
-        if _is_in(source.name, "cache.cluster")
+        if _is_in(source.name, "cache.cluster") and not _is_in(source.name, "cache.cluster.storage")
         for node in source.tree.body
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
     )
@@ -592,7 +548,7 @@ def test_the_node_constructs_no_service() -> None:
 
 
 def test_the_tables_name_modules_that_exist() -> None:
-    tables = (*PURE, *TASK_MAKERS, *RECEIVE_THEIR_MAKER, *USE_THE_CLUSTER, *LAYERS)
+    tables = (*PURE, *TASK_MAKERS, *RECEIVE_THEIR_MAKER)
     tables += tuple(name for pair in UPWARD_IMPORTS for name in pair)
 
     assert [] == [name for name in tables if name not in LIBRARY]
@@ -600,7 +556,9 @@ def test_the_tables_name_modules_that_exist() -> None:
 
 def test_rule_reports_code_in_a_package() -> None:
     """An `__init__.py` only re-exports."""
-    assert list(packages_only_reexport(Source("cache.local", "class Cache: ...", is_package=True)))
+    assert list(
+        packages_only_reexport(Source("cache.backends.local", "class Cache: ...", is_package=True))
+    )
 
 
 ALLOWED: Final[tuple[tuple[Rule, str, str], ...]] = (

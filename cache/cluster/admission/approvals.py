@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.admission.messages import ReviewJoins
 from cache.cluster.admission.requests import (
     NAMES_MAX,
@@ -26,12 +25,13 @@ from cache.cluster.cluster_events import ClusterEvent, JoinDecided, JoinRequeste
 from cache.cluster.consistent.map import ConsistentRegister
 from cache.cluster.ids import MemberId, member_name
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.waiters import wait_for_event
 from cache.errors import OverloadedError
-from cache.logs import GuardedLogger
-from cache.retries import BACKGROUND
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.retries import BACKGROUND
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

@@ -17,7 +17,6 @@ from typing import Final
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.admission.approvals import Approvals
 from cache.cluster.admission.messages import JoinVerdict, RequestApproval
 from cache.cluster.config.cluster import NAME_PATTERN, ClusterConfig
@@ -26,11 +25,12 @@ from cache.cluster.ids import Address, MemberId, member_name
 from cache.cluster.membership.joining import ADMIT_DIFFERS, EXCHANGE_TIMEOUT
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.hosted_group import HostedGroup
-from cache.cluster.scope import Scope
+from cache.cluster.storage.base import Put, Storage
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, JoinRefusedError, RemoteProtocolError, StorageError
-from cache.logs import GuardedLogger
-from cache.storage.base import Put, Storage
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

@@ -14,7 +14,6 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from cache.clock import Clock
 from cache.cluster.calls.lines import Lines, Outcome, message_bytes, outcomes_of
 from cache.cluster.calls.messages import (
     AGAIN,
@@ -33,7 +32,6 @@ from cache.cluster.calls.router import ITEM_BYTES, Lane, Router
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
 from cache.cluster.near.copies import NearCaches
-from cache.entries import UNKNOWN
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -49,7 +47,7 @@ from cache.errors import (
 from cache.features.backend import Wide
 from cache.features.drivers import Tasks, sleep
 from cache.features.lockstep import hand_over, is_gathering
-from cache.keys import Key
+from cache.runtime.clock import Clock
 from cache.store.addresses import (
     SLOT_SHIFT,
     At,
@@ -60,6 +58,8 @@ from cache.store.counts import Tally
 from cache.store.operation import Operation
 from cache.store.policies import Rules
 from cache.store.rows import Totals
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key
 
 R = TypeVar("R")
 

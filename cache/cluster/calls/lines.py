@@ -22,7 +22,7 @@ from cache.errors import (
     OperationTimeoutError,
     RemoteProtocolError,
 )
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

@@ -8,7 +8,6 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from cache.clock import Clock
 from cache.cluster.calls.backend import ClusterBackend
 from cache.cluster.calls.lines import Lines, LoopLines
 from cache.cluster.calls.messages import FetchRoutes, Routes
@@ -26,10 +25,11 @@ from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
-from cache.keys import Key
+from cache.runtime.clock import Clock
 from cache.store.operation import Operation
 from cache.store.policies import Rules
 from cache.store.rows import Totals
+from cache.values.keys import Key
 
 R = TypeVar("R")
 

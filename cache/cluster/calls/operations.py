@@ -10,7 +10,6 @@ import msgspec
 
 from cache import errors
 from cache.cluster.calls.messages import Raised
-from cache.cluster.resp import operations as resp
 from cache.cluster.wire.messages import exact_decoder
 from cache.errors import CacheError, CodecError, IndeterminateError
 from cache.features import all_keys, events, limits, locks, processors
@@ -18,6 +17,7 @@ from cache.features.collections.operations import CollectionOperation
 from cache.features.entries import operations as entries
 from cache.features.loads import operations as loads
 from cache.features.queries import handle as queries
+from cache.features.redis import operations as resp
 from cache.features.stores import operations as stores
 from cache.features.topics import plain, reliable
 from cache.store import eviction

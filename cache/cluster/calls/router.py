@@ -11,10 +11,10 @@ from msgspec.msgpack import encode
 
 from cache.cluster.calls.messages import Routes, WireKey
 from cache.cluster.ids import Address
-from cache.codec import check_key, encode_key
-from cache.keys import Key
 from cache.store.addresses import SHARD_SHIFT, At, locate_in_cluster, partition_of
 from cache.store.member_rows import scope_of
+from cache.values.codec import check_key, encode_key
+from cache.values.keys import Key
 
 SPLITS_MAX: Final = 4096
 

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.calls.lines import message_bytes
 from cache.cluster.calls.messages import (
     AGAIN,
@@ -36,8 +35,6 @@ from cache.cluster.replication.messages import Call
 from cache.cluster.replication.service import Replication
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply
-from cache.codec import decode_key
-from cache.entries import UNKNOWN
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -46,12 +43,15 @@ from cache.errors import (
     ResultLostError,
     UnavailableError,
 )
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
 from cache.store.addresses import SHARD_SHIFT, SLOT_SHIFT, partition_of
 from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
 from cache.store.store import without_store
 from cache.upgrades.operations import Import
+from cache.values.codec import decode_key
+from cache.values.entries import UNKNOWN
 
 logger = GuardedLogger(__name__)
 

@@ -31,7 +31,6 @@ from cache.cluster.transport.names import is_name
 from cache.cluster.transport.tls import client_context
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply, Request
-from cache.entries import UNKNOWN
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -42,15 +41,16 @@ from cache.errors import (
     WrongLoopError,
 )
 from cache.features.drivers import drive, driving_loop, is_blocking
-from cache.forks import watch
-from cache.keys import Key
-from cache.metrics import Metrics
+from cache.runtime.forks import watch
+from cache.runtime.metrics import Metrics
+from cache.runtime.threads import running_loop
 from cache.store.folder import Place
 from cache.store.operation import Operation
 from cache.store.policies import MapPolicy, Policies, Rules
 from cache.store.rows import Totals
 from cache.store.settings import Statement
-from cache.threads import running_loop
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key
 
 R = TypeVar("R")
 

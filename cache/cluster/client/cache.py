@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Self
 
+from cache.api import ConnectedCache, V
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import NearCache
-from cache.durations import DEFAULT
 from cache.errors import ClosedError
-from cache.interface import ConnectedCache, V
-from cache.keys import Ttl
-from cache.serializers import Serializer
+from cache.values.durations import DEFAULT
+from cache.values.keys import Ttl
+from cache.values.serializers import Serializer
 
 
 class ClientCache(DistributedMap[V], ConnectedCache[V]):

@@ -19,10 +19,10 @@ from cache.cluster.ids import Address
 from cache.cluster.maps import DistributedMap
 from cache.cluster.near.settings import NearCache
 from cache.cluster.placement.table import version_of
-from cache.durations import DEFAULT
 from cache.errors import ClosedError, ConfigError
-from cache.keys import Ttl
-from cache.serializers import Serializer
+from cache.values.durations import DEFAULT
+from cache.values.keys import Ttl
+from cache.values.serializers import Serializer
 
 SETTINGS: Final = (
     "cluster_name",

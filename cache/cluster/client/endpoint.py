@@ -10,10 +10,10 @@ from cache.cluster.calls.lines import LoopLines
 from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
-from cache.metrics import Metrics
-from cache.threads import running_loop
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
+from cache.runtime.threads import running_loop
 
 
 class Endpoint:

@@ -7,8 +7,6 @@ from contextlib import suppress
 from cache.cluster.replication.cells import FILE, Cells
 from cache.cluster.replication.reader import Reader
 from cache.cluster.replication.shelf import WORKER
-from cache.entries import UNKNOWN
-from cache.keys import Key
 from cache.store.counts import Tally
 from cache.store.files import Files
 from cache.store.folder import Place
@@ -16,6 +14,8 @@ from cache.store.rows import Totals
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
 from cache.store.store import Store
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key
 
 
 class HostReads:

@@ -19,7 +19,7 @@ from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_reply
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import JoinRefusedError, OverloadedError
-from cache.threads import thread_library
+from cache.runtime.threads import thread_library
 
 PROOF_SECONDS: Final = 30.0
 """Seconds after which a line proves that it is not stale; see `InboundConnection.end_if_stale`."""

@@ -16,8 +16,8 @@ from cache.cluster.ids import Address
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Request
 from cache.errors import CodecError, ConfigError, RemoteProtocolError
-from cache.msgpack_extensions import pack as pack_value
-from cache.msgpack_extensions import unpack as unpack_value
+from cache.values.msgpack_extensions import pack as pack_value
+from cache.values.msgpack_extensions import unpack as unpack_value
 
 CALL_TIMEOUT: Final = 10.0
 """Seconds a call may take. This exceeds a member's default `operation_timeout`, so that its error arrives."""

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 from cache.cluster.ids import format_address, parse_address
 from cache.errors import ConfigError, require
-from cache.keys import plain_text
-from cache.options import check_host
+from cache.values.keys import plain_text
+from cache.values.options import check_host
 
 T = TypeVar("T")
 

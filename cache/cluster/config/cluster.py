@@ -31,8 +31,8 @@ from cache.cluster.ids import (
 )
 from cache.errors import require
 from cache.features.stores.config import StoreConfig
-from cache.options import ADDRESS, read_fields
 from cache.store.policies import LIFETIME_DEFAULT, MapPolicy, check_maps
+from cache.values.options import ADDRESS, read_fields
 
 NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 REPLICA_COUNT_MAX: Final = 16

@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 from cache.cluster.config.checks import preset, require_at_most
 from cache.cluster.config.raft import RaftConfig
 from cache.errors import require
-from cache.options import read_fields
+from cache.values.options import read_fields
 
 GROUPS_MAX: Final = 64
 VOTERS: Final = ("auto", 1, 3, 5, 7)

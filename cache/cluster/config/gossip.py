@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from cache.errors import require
-from cache.options import read_fields
+from cache.values.options import read_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ from typing import Final
 
 from cache.cluster.config.checks import make_plain
 from cache.errors import require
-from cache.options import read_fields
+from cache.values.options import read_fields
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from cache.cluster.config.limits import KIB, MIB
 from cache.errors import require
-from cache.options import read_fields
+from cache.values.options import read_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

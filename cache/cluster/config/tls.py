@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cache.cluster.config.checks import make_absolute
 from cache.errors import require
-from cache.options import read_fields
+from cache.values.options import read_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

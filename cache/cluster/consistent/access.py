@@ -13,7 +13,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from cache.clock import Clock
 from cache.cluster.consistent.group import EVERY_SESSION, Group
 from cache.cluster.consistent.state.commands import (
     BATCH_BYTES_MAX,
@@ -30,7 +29,6 @@ from cache.cluster.consistent.state.commands import (
     decode_response,
     encode,
 )
-from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -43,11 +41,13 @@ from cache.errors import (
     SessionLostError,
     WrongTypeError,
 )
-from cache.keys import INT64_MAX, INT64_MIN
-from cache.logs import GuardedLogger
-from cache.retries import RetryPolicy
-from cache.serializers import Serializer
-from cache.values import ValueCodec
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.retries import RetryPolicy
+from cache.runtime.scope import Scope
+from cache.values.encoder import ValueCodec
+from cache.values.keys import INT64_MAX, INT64_MIN
+from cache.values.serializers import Serializer
 
 logger = GuardedLogger(__name__)
 

@@ -26,7 +26,6 @@ from cache.cluster.consistent.state.commands import (
     StructureKind,
     Withdraw,
 )
-from cache.durations import Wait, lease_of, seconds_of
 from cache.errors import (
     CacheError,
     ConfigError,
@@ -36,7 +35,8 @@ from cache.errors import (
     SessionLostError,
 )
 from cache.features.locks import LockToken
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
+from cache.values.durations import Wait, lease_of, seconds_of
 
 logger = GuardedLogger(__name__)
 

@@ -12,8 +12,6 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
-from cache.asyncio_cleanup import time_limit
-from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.group import EVERY_SESSION
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
@@ -31,7 +29,6 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.route import LongPolls, Route
 from cache.cluster.raft.sessions import RESPONSES_MAX
-from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -42,8 +39,11 @@ from cache.errors import (
     RejectedError,
     require,
 )
-from cache.logs import GuardedLogger
-from cache.retries import Backoff
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.retries import Backoff
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

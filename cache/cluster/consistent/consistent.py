@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from cache.clock import Clock
 from cache.cluster.consistent.access import GroupAccess, GroupContext, check_name
 from cache.cluster.consistent.election import ConsistentElection
 from cache.cluster.consistent.group import Group
@@ -15,10 +14,11 @@ from cache.cluster.consistent.map import ConsistentMap, ConsistentRegister
 from cache.cluster.consistent.numbers import ConsistentCounter, ConsistentIds, ConsistentLatch
 from cache.cluster.consistent.semaphore import ConsistentSemaphore
 from cache.cluster.raft.status import GroupInfo
-from cache.cluster.scope import Scope
-from cache.durations import Wait
 from cache.errors import RejectedError
-from cache.serializers import Serializer
+from cache.runtime.clock import Clock
+from cache.runtime.scope import Scope
+from cache.values.durations import Wait
+from cache.values.serializers import Serializer
 
 
 class Consistent:

@@ -17,8 +17,8 @@ from cache.cluster.discovery.hosts import host_link, name_of
 from cache.cluster.raft.founding import group_count
 from cache.cluster.transport.names import is_name
 from cache.errors import ConfigError, UnavailableError
-from cache.file_owners import make_folders
-from cache.logs import GuardedLogger
+from cache.runtime.file_owners import make_folders
+from cache.runtime.logs import GuardedLogger
 from cache.store.private import make_private_folder
 from cache.upgrades.shared_log import move_shared_log
 

@@ -11,8 +11,8 @@ from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
 from cache.cluster.consistent.watch import Watch
-from cache.durations import Wait
 from cache.features.locks import LockToken
+from cache.values.durations import Wait
 
 
 @dataclass(frozen=True, slots=True)

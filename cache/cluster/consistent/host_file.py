@@ -27,8 +27,8 @@ from weakref import WeakSet
 import apsw
 from xxhash import xxh3_64_intdigest
 
-from cache.folders import sync_data, sync_folder
-from cache.threads import singleton
+from cache.runtime.folders import sync_data, sync_folder
+from cache.runtime.threads import singleton
 
 DATABASE: Final = "log.sqlite"
 WITNESS: Final = "witness"

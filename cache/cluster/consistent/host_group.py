@@ -15,8 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from cache.asyncio_cleanup import time_limit
-from cache.clock import Clock
 from cache.cluster.consistent.host_file import BusyError
 from cache.cluster.consistent.host_replica import CARE_INTERVAL, HostReplica, Operation
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
@@ -26,7 +24,6 @@ from cache.cluster.raft.calls import OUTCOMES
 from cache.cluster.raft.messages import GroupReply, Kind
 from cache.cluster.raft.sessions import Applied, Effect
 from cache.cluster.raft.status import GroupInfo
-from cache.cluster.scope import Scope
 from cache.cluster.waiters import TopicWaiters
 from cache.errors import (
     CacheError,
@@ -35,9 +32,12 @@ from cache.errors import (
     OperationTimeoutError,
     UnavailableError,
 )
-from cache.forks import watch
-from cache.logs import GuardedLogger
-from cache.threads import in_thread, thread_pool
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.clock import Clock
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
+from cache.runtime.threads import in_thread, thread_pool
 
 logger = GuardedLogger(__name__)
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.earlier_log import claim_host_log
 from cache.cluster.consistent.host_group import HostGroup
 from cache.cluster.consistent.loop_groups import LoopGroups
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.raft.status import GroupInfo
+from cache.runtime.clock import SystemClock
 
 
 class HostLog(LoopGroups[HostGroup]):

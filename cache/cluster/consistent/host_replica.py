@@ -21,16 +21,16 @@ from typing import Final
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.consistent.earlier_log import reject_other_groups
 from cache.cluster.consistent.host_file import FILES, BusyError, DamagedError, LogFile, create
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import Applied, AppliedState
 from cache.errors import ClosedError, ConfigError, RejectedError, UnavailableError
-from cache.folders import sync_folder
-from cache.forks import watch
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.folders import sync_folder
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
 from cache.store.machine import NETWORK_FILE_SYSTEMS, file_system, free_bytes
 from cache.store.private import make_private_folder
 from cache.upgrades.shared_log import read_shared_log

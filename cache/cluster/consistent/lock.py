@@ -9,8 +9,8 @@ from types import TracebackType
 from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
-from cache.durations import Wait
 from cache.features.locks import LockToken
+from cache.values.durations import Wait
 
 
 class ConsistentLock:

@@ -8,18 +8,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from cache.clock import Clock, SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.raft.founding import group_names
 from cache.cluster.raft.host import group_of
 from cache.cluster.raft.status import GroupInfo
-from cache.cluster.scope import Scope
 from cache.errors import RejectedError
 from cache.features.drivers import is_blocking, sleep
-from cache.forks import watch
-from cache.threads import running_loop
+from cache.runtime.clock import Clock, SystemClock
+from cache.runtime.forks import watch
+from cache.runtime.scope import Scope
+from cache.runtime.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.cluster.consistent.caller import GroupCaller

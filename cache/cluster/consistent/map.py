@@ -23,9 +23,9 @@ from cache.cluster.consistent.state.commands import (
     StructureKind,
 )
 from cache.cluster.consistent.watch import Watch
-from cache.codec import decode_key, encode_key
 from cache.errors import CodecError
-from cache.keys import Key
+from cache.values.codec import decode_key, encode_key
+from cache.values.keys import Key
 
 V = TypeVar("V")
 

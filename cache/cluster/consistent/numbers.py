@@ -17,9 +17,9 @@ from cache.cluster.consistent.state.commands import (
     StructureKind,
     TakeIds,
 )
-from cache.durations import Wait, seconds_of
 from cache.errors import ConfigError
-from cache.forks import watch
+from cache.runtime.forks import watch
+from cache.values.durations import Wait, seconds_of
 
 
 class ConsistentCounter:

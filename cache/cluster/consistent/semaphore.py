@@ -7,9 +7,9 @@ from contextlib import AbstractAsyncContextManager
 from cache.cluster.consistent.access import GroupAccess
 from cache.cluster.consistent.acquirer import Acquirer
 from cache.cluster.consistent.state.commands import PERMITS_MAX, Look, Seats, StructureKind
-from cache.durations import Wait
 from cache.errors import ConfigError
 from cache.features.locks import LockToken
+from cache.values.durations import Wait
 
 
 class ConsistentSemaphore:

@@ -14,11 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
-from cache.asyncio_cleanup import time_limit
-from cache.clock import Clock
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.messages import GroupReply, Kind
-from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -26,7 +23,10 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
-from cache.logs import GuardedLogger
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from cache.file_locks import lock_file
+from cache.runtime.file_locks import lock_file
 
 SUFFIX: Final = ".session"
 

@@ -20,8 +20,8 @@ from cache.cluster.config.checks import check_address
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.errors import ConfigError, require
-from cache.lookups import resolve
-from cache.options import read_fields
+from cache.runtime.lookups import resolve
+from cache.values.options import read_fields
 
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver

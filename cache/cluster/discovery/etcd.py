@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import check_address, make_absolute
 from cache.cluster.discovery.base import Discovery, Presence
@@ -22,8 +21,9 @@ from cache.cluster.discovery.etcd_folder import EtcdFolder
 from cache.cluster.discovery.etcd_gateway import EtcdGateway
 from cache.cluster.ids import Address
 from cache.errors import require
-from cache.logs import GuardedLogger
-from cache.options import check_host, read_fields
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.logs import GuardedLogger
+from cache.values.options import check_host, read_fields
 
 logger = GuardedLogger(__name__)
 

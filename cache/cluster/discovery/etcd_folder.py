@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from cache.cluster.discovery.etcd_gateway import EtcdError, Post, quoted
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

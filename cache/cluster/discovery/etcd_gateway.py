@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from cache.errors import ConfigError
-from cache.lookups import resolve
+from cache.runtime.lookups import resolve
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession

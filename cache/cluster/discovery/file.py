@@ -15,7 +15,7 @@ from cache.cluster.config.checks import check_address, make_absolute
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address
 from cache.errors import ConfigError, require
-from cache.options import ADDRESS, read_fields
+from cache.values.options import ADDRESS, read_fields
 
 FILE_BYTES_MAX: Final = 256 * 1024
 """Maximum size of the file. A larger one would list more peers than a node uses."""

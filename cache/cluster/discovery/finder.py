@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address
 from cache.cluster.transport.names import Resolver, is_name
 from cache.errors import CacheError
-from cache.logs import GuardedLogger
-from cache.metrics import Metrics
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.metrics import Metrics
 
 logger = GuardedLogger(__name__)
 

@@ -15,14 +15,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.config import ClusterConfig, ConsistentConfig
 from cache.cluster.config.checks import is_loopback
 from cache.cluster.ids import Address, format_address, parse_address
 from cache.cluster.transport.names import is_name, of_one_family
 from cache.errors import ConfigError
-from cache.logs import GuardedLogger
-from cache.lookups import is_ip_address, resolve
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.lookups import is_ip_address, resolve
 
 logger = GuardedLogger(__name__)
 

@@ -24,9 +24,9 @@ from cache.cluster.discovery.base import Discovery, Presence
 from cache.cluster.ids import Address
 from cache.cluster.transport.names import STALE_SECONDS_MAX
 from cache.errors import ConfigError
-from cache.file_locks import HAS_FILE_LOCKS
-from cache.options import read_fields
+from cache.runtime.file_locks import HAS_FILE_LOCKS
 from cache.store.private import make_private_folder, read_private, runtime_folder, write_private
+from cache.values.options import read_fields
 
 APP_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 

@@ -13,8 +13,6 @@ from cache.cluster.calls.operations import decode_result, encode_operation, erro
 from cache.cluster.errands.messages import EditRows, Execute, Executed, LoadRows, Outcomes, Row
 from cache.cluster.ids import Address
 from cache.cluster.wire.messages import exact_decoder
-from cache.codec import decode_value, encode_value
-from cache.entries import ABSENT
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -26,10 +24,12 @@ from cache.errors import (
 )
 from cache.features.entries.operations import Forget
 from cache.features.loads.loader import Made
-from cache.remote_errors import unpack_error
 from cache.store.addresses import At
 from cache.store.operation import Operation, R
-from cache.unusable_values import LoadResult
+from cache.values.codec import decode_value, encode_value
+from cache.values.entries import ABSENT
+from cache.values.remote_errors import unpack_error
+from cache.values.unusable import LoadResult
 
 GRACE: Final = 1.0
 """Seconds beyond the timeout in which the member's own error can arrive."""

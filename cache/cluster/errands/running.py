@@ -13,8 +13,6 @@ from cache.cluster.errands.messages import EditRows, Execute, LoadRows, Outcomes
 from cache.cluster.maps import DistributedMap
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply
-from cache.codec import decode_key, decode_value, encode_value
-from cache.durations import DEFAULT
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -25,7 +23,9 @@ from cache.errors import (
 )
 from cache.features.stores.database import Database
 from cache.features.stores.operations import KeyEdit
-from cache.remote_errors import pack_error
+from cache.values.codec import decode_key, decode_value, encode_value
+from cache.values.durations import DEFAULT
+from cache.values.remote_errors import pack_error
 
 
 class Errands:

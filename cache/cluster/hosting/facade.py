@@ -38,7 +38,7 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.features.drivers import drive, sleep
-from cache.threads import running_loop
+from cache.runtime.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.cluster.hosting.worker import Worker

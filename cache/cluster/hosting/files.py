@@ -22,8 +22,8 @@ import msgspec
 from cache.cluster.hosting.settings import Summary
 from cache.cluster.ids import Address, MemberId
 from cache.errors import ConfigError
-from cache.file_locks import lock_file, unlock_file
-from cache.logs import GuardedLogger
+from cache.runtime.file_locks import lock_file, unlock_file
+from cache.runtime.logs import GuardedLogger
 from cache.store.folder import Place, end, require_flushed
 from cache.store.private import make_private_folder
 

@@ -9,7 +9,6 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.hosting.files import WORKERS, Card, MemberFiles
 from cache.cluster.hosting.launch import cannot_start, launch
@@ -17,10 +16,11 @@ from cache.cluster.hosting.logs import relay_log
 from cache.cluster.hosting.settings import Summary, store_place
 from cache.errors import CacheError, ClosedError, ConfigError, UnavailableError
 from cache.features.drivers import sleep
-from cache.file_locks import lock_file
-from cache.forks import watch
-from cache.logs import GuardedLogger
-from cache.remote_errors import unpack_error
+from cache.runtime.clock import SystemClock
+from cache.runtime.file_locks import lock_file
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
+from cache.values.remote_errors import unpack_error
 
 logger = GuardedLogger(__name__)
 

@@ -13,7 +13,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.hosting.files import LOCK, STDERR, MemberFiles
 from cache.cluster.hosting.settings import Summary, name_of_app
 from cache.errors import ConfigError
-from cache.threads import thread_library
+from cache.runtime.threads import thread_library
 
 SCRIPT: Final = Path(__file__).with_name("member.py")
 
@@ -31,7 +31,7 @@ def launch(config: ClusterConfig, summary: Summary, files: MemberFiles, patience
         ConfigError: the process cannot be started.
     """
     if thread_library() == "gevent":  # It can wait for a process only there.
-        from cache.greenlets import check_main_thread  # noqa: PLC0415  # It imports gevent.
+        from cache.runtime.greenlets import check_main_thread  # noqa: PLC0415  # It imports gevent.
 
         check_main_thread()
     search_path = [str(Path(entry).absolute()) for entry in sys.path]

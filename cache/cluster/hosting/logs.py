@@ -15,7 +15,7 @@ from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Final
 
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 PIPE: Final = "member.pipe"
 LOG: Final = "member.log"

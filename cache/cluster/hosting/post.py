@@ -28,13 +28,13 @@ from cache.cluster.hosting.settings import Summary, check_quorums, store_place
 from cache.cluster.ids import format_address, parse_address, reachable
 from cache.cluster.node import Node
 from cache.errors import ClosedError, ConfigError, UnavailableError
-from cache.file_locks import lock_file
-from cache.file_owners import make_folders
-from cache.logs import GuardedLogger
-from cache.remote_errors import pack_error
+from cache.runtime.file_locks import lock_file
+from cache.runtime.file_owners import make_folders
+from cache.runtime.logs import GuardedLogger
 from cache.store import folder as stores
 from cache.upgrades.dumps import find_dumps
 from cache.upgrades.first_start import refuse_older_workers
+from cache.values.remote_errors import pack_error
 
 logger = GuardedLogger(__name__)
 

@@ -15,9 +15,9 @@ from cache.cluster.hosting.logs import start_log
 from cache.cluster.hosting.post import Post
 from cache.cluster.hosting.settings import Summary
 from cache.cluster.node import Node
-from cache.cluster.scope import Scope
 from cache.errors import CacheError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 from cache.store.folder import Place
 
 logger = GuardedLogger(__name__)

@@ -16,8 +16,8 @@ from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.ids import parse_address
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 from cache.errors import require
-from cache.file_locks import HAS_FILE_LOCKS
-from cache.lookups import is_ip_address
+from cache.runtime.file_locks import HAS_FILE_LOCKS
+from cache.runtime.lookups import is_ip_address
 from cache.store.folder import Place
 from cache.store.policies import LIFETIME_DEFAULT
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from cache.asyncio_cleanup import anyio_shield
+from cache.api import ConnectedCache, V
 from cache.backends.maps import Maps, run_setup, statement_of
 from cache.cluster.client.backend import ClientBackend
 from cache.cluster.config import ClusterConfig
@@ -17,7 +17,7 @@ from cache.cluster.transport.names import is_name
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import ClosedError, UnavailableError
 from cache.features.drivers import sleep
-from cache.interface import ConnectedCache, V
+from cache.runtime.asyncio_cleanup import anyio_shield
 from cache.store.shards import BusyError
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from cache.clock import Clock
 from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.finder import Finder
@@ -29,7 +28,6 @@ from cache.cluster.membership.messages import (
 from cache.cluster.membership.reachability import ReachabilityCheck
 from cache.cluster.membership.search import Round, Search, Step
 from cache.cluster.membership.swim import Swim
-from cache.cluster.scope import Scope
 from cache.cluster.transport.link import UnresponsivePeerError
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Reply
@@ -41,7 +39,9 @@ from cache.errors import (
     StorageMismatchError,
     UnavailableError,
 )
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

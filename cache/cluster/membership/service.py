@@ -13,7 +13,6 @@ from typing import Final
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
 from cache.cluster.credentials import Credentials
@@ -52,7 +51,6 @@ from cache.cluster.membership.outputs import (
     StreamProbed,
 )
 from cache.cluster.membership.swim import Swim
-from cache.cluster.scope import Scope
 from cache.cluster.transport.base import Transport
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import Done
@@ -63,8 +61,10 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from cache.logs import GuardedLogger
-from cache.metrics import Metrics
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

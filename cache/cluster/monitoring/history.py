@@ -11,7 +11,6 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from cache.clock import Clock
 from cache.cluster.ids import MemberId, member_name
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.service import MembershipService
@@ -21,7 +20,8 @@ from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table
 from cache.cluster.replication.healing import Healer
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

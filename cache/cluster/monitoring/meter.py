@@ -20,8 +20,8 @@ from cache.cluster.monitoring.report_types import (
     Measurements,
     TrendStep,
 )
-from cache.codec import encode_key
 from cache.store.hot_keys import SAMPLE_EVERY, Place, Samples
+from cache.values.codec import encode_key
 
 MAPS_MAX: Final = 256
 KEYS_MAX: Final = 256

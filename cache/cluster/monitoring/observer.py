@@ -39,8 +39,8 @@ from cache.cluster.monitoring.view_types import (
     TrafficSeries,
 )
 from cache.cluster.monitoring.views import Picture
-from cache.codec import encode_key
 from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
+from cache.values.codec import encode_key
 
 R = TypeVar("R")
 

@@ -1,7 +1,7 @@
 """The catalogue of a member's readings: the meaning of each, and what to do when it rises. Pure.
 
 `/metrics`, OpenTelemetry and docs/metrics.md take their texts from here. After a change, run
-`python -m tests.docs.test_metrics_page`.
+`python -m tests.integration.docs.test_metrics_page`.
 """
 
 from __future__ import annotations

@@ -33,10 +33,10 @@ from cache.cluster.monitoring.stopwatch import Stopwatch
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table, version_of
 from cache.cluster.replication.service import Replication
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CacheError, UnavailableError
-from cache.metrics import Metrics
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 from cache.store.counts import Calls
 from cache.store.policies import HIDDEN
 

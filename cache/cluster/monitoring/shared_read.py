@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from cache.flights import SingleFlight
+from cache.features.loads.flights import SingleFlight
 
 V = TypeVar("V")
 

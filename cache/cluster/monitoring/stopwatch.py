@@ -13,14 +13,14 @@ from typing import Any, Final
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.calls.messages import Read, Run
 from cache.cluster.calls.router import is_narrowed
 from cache.cluster.calls.serving import Server
 from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.report_types import STEP, STEPS
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Handler, Peer, RpcEndpoint
+from cache.runtime.clock import Clock
+from cache.runtime.scope import Scope
 from cache.store.addresses import At
 from cache.store.policies import HIDDEN
 

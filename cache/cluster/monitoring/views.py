@@ -41,8 +41,8 @@ from cache.cluster.monitoring.view_types import (
 from cache.cluster.monitoring.words import listed, many, span
 from cache.cluster.raft.directory import replica_member
 from cache.cluster.raft.status import NOT_CREATED
-from cache.codec import decode_key
 from cache.errors import CodecError
+from cache.values.codec import decode_key
 
 SLOW_P99: Final = 0.01
 SLOW_FACTOR: Final = 5

@@ -15,12 +15,12 @@ from random import Random
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from cache.backends.local.eviction import POLICIES
+from cache.backends.local.store import Store
 from cache.cluster.near.messages import Progress, Verified
 from cache.cluster.near.settings import NearCache
 from cache.errors import ConfigError
-from cache.forks import watch
-from cache.local.eviction import POLICIES
-from cache.local.store import Store
+from cache.runtime.forks import watch
 from cache.store.operation import Operation
 
 DRIFT: Final = 0.001

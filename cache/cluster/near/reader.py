@@ -7,12 +7,12 @@ from typing import Final
 from cache.cluster.calls.backend import ClusterBackend
 from cache.cluster.near.copies import Copies
 from cache.cluster.near.messages import Verified, Verify
-from cache.codec import encode_key
-from cache.entries import UNKNOWN
 from cache.features.entries.reads import read_entry
 from cache.features.lockstep import is_gathering
-from cache.keys import Key
 from cache.store.addresses import At, partition_of
+from cache.values.codec import encode_key
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key
 
 VERIFY_TIMEOUT: Final = 0.5
 """Seconds for a verification. Without one, a read goes to the owner."""

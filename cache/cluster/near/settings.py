@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from cache.api import CacheStats
+from cache.backends.local.cache import PolicyName
+from cache.backends.local.eviction import POLICIES
 from cache.errors import ConfigError
-from cache.interface import CacheStats
-from cache.local.cache import PolicyName
-from cache.local.eviction import POLICIES
-from cache.options import read_fields
+from cache.values.options import read_fields
 
 BOUND_MIN: Final = 0.05
 BOUND_MAX: Final = 60.0

@@ -12,8 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.asyncio_cleanup import time_limit
-from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.service import MembershipService
@@ -25,7 +23,9 @@ from cache.cluster.placement.table import NONCE_BITS, Table
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CacheError
-from cache.logs import GuardedLogger
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

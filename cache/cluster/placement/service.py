@@ -10,7 +10,6 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.service import MembershipService
@@ -32,7 +31,8 @@ from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import NotOwnerError, RemoteProtocolError, UnavailableError
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

@@ -22,11 +22,11 @@ from cache.cluster.raft.files import Files
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import Chunk, CopyDatabase, DatabasePiece, GroupId
 from cache.cluster.raft.service import ReplicaRunner
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CacheError, RemoteProtocolError, StorageError, UnavailableError
-from cache.keys import INT64_MAX
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
+from cache.values.keys import INT64_MAX
 
 logger = GuardedLogger(__name__)
 

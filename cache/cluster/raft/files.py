@@ -33,9 +33,9 @@ from cache.errors import (
     StorageFullError,
     StorageMismatchError,
 )
-from cache.file_owners import make_folders
-from cache.folders import sync_folder
-from cache.threads import in_thread
+from cache.runtime.file_owners import make_folders
+from cache.runtime.folders import sync_folder
+from cache.runtime.threads import in_thread
 
 FORMAT: Final = 1
 """The version of the two tables below."""

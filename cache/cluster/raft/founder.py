@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
-from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
@@ -33,8 +32,9 @@ from cache.cluster.raft.messages import (
     ReserveMember,
 )
 from cache.cluster.raft.voters import VoterCandidate, choose
-from cache.logs import GuardedLogger
-from cache.metrics import Counter
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.metrics import Counter
 
 logger = GuardedLogger(__name__)
 

@@ -26,7 +26,7 @@ from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import DiscardGroup, FindGroup, GroupView
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import IndeterminateError, RejectedError, RemoteProtocolError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

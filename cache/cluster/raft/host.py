@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final
 
 from xxhash import xxh3_64_intdigest
 
-from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import Member
@@ -58,13 +57,14 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.outputs import Persisted
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.waiters import wait_for_event
 from cache.cluster.wire.registry import Reply as WireReply
 from cache.errors import ClosedError, CorruptStorageError, RemoteProtocolError, StorageMismatchError
-from cache.logs import GuardedLogger
-from cache.metrics import Metrics
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 if TYPE_CHECKING:
     from cache.cluster.raft.stored import StoredLogs

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Outcome, QueryMachine
 from cache.cluster.raft.directory import replica_id
@@ -32,7 +31,6 @@ from cache.cluster.raft.outputs import Persist, Persisted, Role, RoleChanged
 from cache.cluster.raft.service import LogStorage, ReplicaRunner
 from cache.cluster.raft.sessions import AppliedState
 from cache.cluster.raft.status import Status
-from cache.cluster.scope import Scope
 from cache.cluster.waiters import TopicWaiters
 from cache.cluster.wire import registry
 from cache.errors import (
@@ -42,7 +40,9 @@ from cache.errors import (
     OverloadedError,
     RemoteProtocolError,
 )
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 
 if TYPE_CHECKING:
     from cache.cluster.raft.stored import StoredLog

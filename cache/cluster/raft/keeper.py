@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from cache.clock import Clock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import MemberId
 from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
@@ -27,7 +26,8 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.voters import Fate, Voter, VoterCandidate, VoterPlan, choose, keeps_seats
 from cache.errors import CacheError, RejectedError
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

@@ -16,7 +16,6 @@ from typing import Final, Protocol, assert_never
 
 from xxhash import xxh3_64_intdigest
 
-from cache.clock import Clock
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.driver import Driver
 from cache.cluster.raft.consensus import Consensus
@@ -44,7 +43,6 @@ from cache.cluster.raft.outputs import (
 )
 from cache.cluster.raft.sessions import Applied, AppliedState, Effect
 from cache.cluster.raft.status import Status
-from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -56,7 +54,9 @@ from cache.errors import (
     RejectedError,
     StorageError,
 )
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

@@ -28,9 +28,9 @@ import msgspec
 
 from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Snapshot, decode_members, encode
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
+from cache.cluster.storage import base as store
+from cache.cluster.storage.base import GroupState, Storage, Write
 from cache.errors import CorruptStorageError, OverloadedError, StorageMismatchError
-from cache.storage import base as store
-from cache.storage.base import GroupState, Storage, Write
 
 T = TypeVar("T")
 

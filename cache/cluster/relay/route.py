@@ -11,10 +11,10 @@ from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.messages import GroupReply, GroupRequest
 from cache.cluster.relay.messages import GroupLocated, LocateGroup, RelayToLeader
-from cache.cluster.scope import Scope
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import ClosedError, IndeterminateError, RejectedError, RemoteProtocolError
-from cache.retries import BACKGROUND
+from cache.runtime.retries import BACKGROUND
+from cache.runtime.scope import Scope
 
 Send = Callable[[Address | None, Request, float], Awaitable[Reply]]
 """Sends a request once, with a timeout in seconds. The address None means the member of this host."""

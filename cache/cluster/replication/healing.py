@@ -19,7 +19,7 @@ from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, NotOwnerError, RemoteProtocolError
 from cache.features.locks import LOCKS
 from cache.features.stores.operations import PENDING, Adopt
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 from cache.store.addresses import locate_in_cluster
 from cache.store.changes import (
     ENTRY,

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from cache.cluster.replication.cells import COUNT, Cells
-from cache.codec import encode_key
-from cache.entries import UNKNOWN
-from cache.keys import Key
 from cache.store.addresses import SLOT_SHIFT, locate_in_cluster, parts_in_cluster
 from cache.store.operation import Operation
 from cache.store.rows import Rows, Totals
 from cache.store.shards import BusyError
 from cache.store.store import Store
+from cache.values.codec import encode_key
+from cache.values.entries import UNKNOWN
+from cache.values.keys import Key
 
 
 class CountAll(Operation[Totals], frozen=True):

@@ -20,9 +20,9 @@ from cache.cluster.replication.messages import Replicate
 from cache.cluster.replication.owner import Owner
 from cache.cluster.replication.replicas import Replicas
 from cache.cluster.replication.shelf import Shelf
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CacheError
+from cache.runtime.scope import Scope
 from cache.store.changes import RecordChange
 
 SWEEP_SECONDS: Final = 5.0

@@ -12,12 +12,12 @@ from typing import Final
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.placement.table import Table
 from cache.cluster.replication.cells import COUNT, EFFECTIVE, FILE, USED, Cells
 from cache.errors import OverloadedError
 from cache.features.drivers import sleep
-from cache.logs import GuardedLogger
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
 from cache.store.addresses import locate_in_cluster, parts_in_cluster
 from cache.store.counts import Tally
 from cache.store.files import Layout

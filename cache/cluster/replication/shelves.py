@@ -13,8 +13,8 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
 from cache.cluster.replication.shelf import Shelf
 from cache.errors import ConfigError
-from cache.file_locks import HAS_FILE_LOCKS
-from cache.file_owners import make_folders
+from cache.runtime.file_locks import HAS_FILE_LOCKS
+from cache.runtime.file_owners import make_folders
 from cache.store.folder import Place
 
 with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory.

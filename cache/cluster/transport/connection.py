@@ -13,10 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, cast
 
-from cache.clock import Clock
 from cache.cluster.config import LimitsConfig
 from cache.cluster.ids import Address
-from cache.cluster.scope import Scope
 from cache.cluster.transport.base import unacknowledged_bytes
 from cache.cluster.transport.handshake import Handshake, HandshakeState, quote
 from cache.cluster.transport.messages import Hello
@@ -31,8 +29,10 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from cache.logs import GuardedLogger
-from cache.metrics import Metrics
+from cache.runtime.clock import Clock
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

@@ -20,7 +20,7 @@ from cache.cluster.transport.connection import ConnectionContext
 from cache.cluster.transport.link import CONNECT_TIMEOUT, Link
 from cache.cluster.waiters import wait_for_event
 from cache.errors import ClosedError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

@@ -39,7 +39,7 @@ from cache.cluster.wire.messages import (
 )
 from cache.cluster.wire.registry import Reply, fits_reserve
 from cache.errors import CacheError, CodecError, RemoteProtocolError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

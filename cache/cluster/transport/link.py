@@ -16,7 +16,6 @@ import math
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport, reset_stream
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
@@ -39,6 +38,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from cache.runtime.asyncio_cleanup import time_limit
 
 SILENCE_BEFORE_PING: Final = 0.5
 """Seconds without data from the peer, while calls are pending, before a ping is sent."""

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.logs import GuardedLogger
-from cache.lookups import NAMES_MAX, is_ip_address, start_lookup
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.lookups import NAMES_MAX, is_ip_address, start_lookup
 
 logger = GuardedLogger(__name__)
 

@@ -15,12 +15,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from cache.clock import Clock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.credentials import Credentials
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.loop_guard import LoopGuard
-from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import Backlog, within_descriptors
 from cache.cluster.transport.base import Transport, abort_stream
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
@@ -38,7 +36,9 @@ from cache.errors import (
     IndeterminateError,
     UnavailableError,
 )
-from cache.metrics import Metrics
+from cache.runtime.clock import Clock
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 __all__ = ["Handler", "Peer", "RpcEndpoint"]
 

@@ -21,16 +21,16 @@ from typing import Any, Final, cast
 
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.cluster.scope import Scope
 from cache.cluster.transport.backlog import within_descriptors
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory, abort_stream
 from cache.cluster.transport.inherited import HasDescriptor, let_go
 from cache.cluster.transport.names import Resolver
 from cache.cluster.transport.tls import TlsContexts
-from cache.forks import watch
-from cache.logs import GuardedLogger
-from cache.lookups import resolve, start_lookup
-from cache.metrics import Metrics
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.lookups import resolve, start_lookup
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 with suppress(ImportError):  # Windows lacks these modules.
     import fcntl

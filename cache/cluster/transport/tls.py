@@ -15,8 +15,8 @@ from typing import Final
 
 from cache.cluster.config import TlsConfig
 from cache.errors import ConfigError
-from cache.logs import GuardedLogger
-from cache.metrics import Counter
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.metrics import Counter
 
 logger = GuardedLogger(__name__)
 

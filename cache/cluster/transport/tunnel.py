@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final, cast
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport, abort_stream, reset_stream
 from cache.cluster.transport.connection import Connection
@@ -22,6 +21,7 @@ from cache.cluster.transport.link import CONNECT_TIMEOUT
 from cache.cluster.transport.seals import Opener
 from cache.cluster.wire import frames
 from cache.errors import RemoteProtocolError
+from cache.runtime.asyncio_cleanup import time_limit
 
 HIGH_WATER: Final = 64 * 1024
 """Unwritten bytes of one stream above which the relay stops reading the other."""

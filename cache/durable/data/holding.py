@@ -8,7 +8,6 @@ from typing import ClassVar, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from cache.codec import encode_value
 from cache.durable.data import transitions
 from cache.durable.data.operation import Operation
 from cache.durable.data.requests import Once, Submit
@@ -33,6 +32,7 @@ from cache.durable.errors import (
     UnknownRunError,
 )
 from cache.durable.values import Failure
+from cache.values.codec import encode_value
 
 R = TypeVar("R")
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
-from cache.clock import Clock
 from cache.durable.config import AppConfig
 from cache.durable.data.operation import Operation
 from cache.durable.data.requests import Submit
 from cache.errors import ConfigError
+from cache.runtime.clock import Clock
 
 if TYPE_CHECKING:
     from cache.cluster.opened import ClusterCache

@@ -15,7 +15,7 @@ from cache.durable.supervisor.messages import Leaving, Settings
 from cache.durable.supervisor.monitor import Monitor
 from cache.durable.sync import SyncApp
 from cache.errors import CacheError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

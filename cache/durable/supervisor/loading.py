@@ -9,11 +9,11 @@ import pkgutil
 import re
 from typing import Any, Final
 
-from cache.background import IS_INSPECTED
 from cache.durable.app import App
 from cache.durable.supervisor.messages import Settings
 from cache.durable.sync import SyncApp
 from cache.errors import ConfigError
+from cache.runtime.background import IS_INSPECTED
 
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s [%(process)d] %(name)s %(message)s"
 

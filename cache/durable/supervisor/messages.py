@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cache.durable.data.kills import Culprit
-from cache.options import MEMORY
+from cache.values.options import MEMORY
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):

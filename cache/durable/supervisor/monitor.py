@@ -18,14 +18,14 @@ from typing import Final
 
 import msgspec
 
-from cache import forks
 from cache.durable.catalog import TaskSpec
 from cache.durable.data.claims import Room
 from cache.durable.data.kills import Culprit
 from cache.durable.data.rows import Lane
 from cache.durable.supervisor.messages import Armed, Disarmed, Joining, Report
 from cache.durable.worker.threads import start_thread
-from cache.logs import GuardedLogger
+from cache.runtime import forks
+from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 

@@ -29,8 +29,8 @@ from cache.durable.supervisor.process import Process
 from cache.durable.sync import SyncApp
 from cache.durable.values import Failure
 from cache.errors import CacheError, ConfigError
-from cache.logs import GuardedLogger
-from cache.retries import Backoff
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.retries import Backoff
 
 logger = GuardedLogger(__name__)
 

@@ -8,7 +8,6 @@ from contextvars import Context
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from cache.cluster.scope import Scope
 from cache.durable.catalog import BACKOFF_MAX, Catalog, TaskSpec, backoff
 from cache.durable.client import Client
 from cache.durable.cron import Schedule, Tick
@@ -20,7 +19,8 @@ from cache.durable.values import Failure
 from cache.durable.worker.calls import call_function
 from cache.durable.worker.threads import Threads
 from cache.errors import ClosedError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

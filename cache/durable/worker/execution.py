@@ -19,7 +19,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
-from cache.asyncio_cleanup import shielded
 from cache.durable.catalog import TaskSpec
 from cache.durable.client import Client
 from cache.durable.data.holding import Save
@@ -30,7 +29,8 @@ from cache.durable.values import Failure
 from cache.durable.worker.records import Mailbox, Steps
 from cache.durable.worker.threads import Threads
 from cache.errors import ClosedError
-from cache.logs import GuardedLogger
+from cache.runtime.asyncio_cleanup import shielded
+from cache.runtime.logs import GuardedLogger
 
 # Any: the results of the application's functions, in this whole module.
 

@@ -11,9 +11,9 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from cache.asyncio_cleanup import time_limit_at
 from cache.durable.data.rows import Mail, StepRecord
 from cache.durable.data.tables import LAST
+from cache.runtime.asyncio_cleanup import time_limit_at
 
 STEP_BYTES: Final = 100
 """The size of a step apart from its result."""

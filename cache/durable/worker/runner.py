@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.cluster.scope import Scope
 from cache.durable.catalog import Catalog
 from cache.durable.client import Client
 from cache.durable.data import holding
@@ -34,7 +33,8 @@ from cache.durable.worker.execution import (
 )
 from cache.durable.worker.threads import StartThread, Threads
 from cache.errors import ClosedError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
 
 logger = GuardedLogger(__name__)
 

@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.asyncio_cleanup import time_limit
 from cache.durable.catalog import Catalog
 from cache.durable.client import Client
 from cache.durable.data.history import Sweep
@@ -25,8 +24,9 @@ from cache.durable.worker.peers import Peers
 from cache.durable.worker.runner import Runner
 from cache.durable.worker.threads import StartThread
 from cache.errors import CacheError
-from cache.logs import GuardedLogger
-from cache.retries import BACKGROUND
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.retries import BACKGROUND
 
 logger = GuardedLogger(__name__)
 

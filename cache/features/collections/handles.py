@@ -11,17 +11,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from numbers import Real
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
-from cache.codec import check_key
-from cache.durations import Wait, seconds_of
 from cache.errors import require
 from cache.features.backend import Backend
 from cache.features.collections import operations as ops
 from cache.features.collections.names import decode_name, encode_name
 from cache.features.entries.numbers import check_numbers
-from cache.keys import INT64_MAX, INT64_MIN, K, Key, check_keys
 from cache.store.addresses import At
 from cache.store.items import Item, Kind, Scores
 from cache.store.operation import Operation, R
+from cache.values.codec import check_key
+from cache.values.durations import Wait, seconds_of
+from cache.values.keys import INT64_MAX, INT64_MIN, K, Key, check_keys
 
 # Any: in this module, the map's values.
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from cache.codec import decode_key, encode_key
-from cache.keys import Key
+from cache.values.codec import decode_key, encode_key
+from cache.values.keys import Key
 
 TEXT: Final = encode_key("")
 """Begins text, and bytes that are not UTF-8. All names of Redis clients thus sort by their bytes."""

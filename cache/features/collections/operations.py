@@ -6,7 +6,6 @@ from typing import Annotated, Final, Literal, TypeVar
 
 from msgspec import Meta
 
-from cache.codec import decode_counter, encode_value
 from cache.errors import OverloadedError
 from cache.features.collections.rows import (
     KINDS,
@@ -20,6 +19,7 @@ from cache.features.collections.rows import (
 from cache.features.entries.numbers import add
 from cache.store.items import Item, Kind, Scores
 from cache.store.operation import Operation, R, Seconds
+from cache.values.codec import decode_counter, encode_value
 
 C = TypeVar("C", bound=CollectionRows)
 

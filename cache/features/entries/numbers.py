@@ -6,8 +6,8 @@ import math
 import sys
 
 from cache.errors import WrongTypeError
-from cache.keys import add_whole
-from cache.msgpack_extensions import without_numpy
+from cache.values.keys import add_whole
+from cache.values.msgpack_extensions import without_numpy
 
 
 def check_numbers(delta: object, initial: object) -> tuple[float, float | None]:

@@ -7,12 +7,12 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from cache.codec import decode_counter, decode_value, encode_value, require_plain
 from cache.errors import CodecError
 from cache.features.entries.numbers import add
 from cache.store.addresses import At
 from cache.store.operation import Operation, R, Seconds
 from cache.store.rows import Entry, Rows
+from cache.values.codec import decode_counter, decode_value, encode_value, require_plain
 
 
 class Get(Operation[tuple[Entry | None, float]], frozen=True):

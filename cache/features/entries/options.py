@@ -6,9 +6,9 @@ import math
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from cache.durations import Default
 from cache.errors import ConfigError
-from cache.keys import Ttl
+from cache.values.durations import Default
+from cache.values.keys import Ttl
 
 if TYPE_CHECKING:  # A `LocalCache` uses this module, and must not load the store.
     from cache.features.entries.operations import Condition

@@ -8,8 +8,7 @@ from contextlib import suppress
 from itertools import compress
 from typing import Any, Final
 
-from cache.codec import is_collection
-from cache.entries import ABSENT, UNKNOWN, CacheEntry
+from cache.api import V
 from cache.errors import CodecError, RejectedError, WrongTypeError
 from cache.features.backend import Backend
 from cache.features.drivers import is_blocking
@@ -17,10 +16,11 @@ from cache.features.entries.operations import Get, Renew
 from cache.features.entries.options import format_version
 from cache.features.handle import Handle
 from cache.features.loads.loader import Loader
-from cache.interface import V
-from cache.keys import K, Key, check_keys
 from cache.store.addresses import At
 from cache.store.rows import VERSIONS_PER_SECOND, Entry
+from cache.values.codec import is_collection
+from cache.values.entries import ABSENT, UNKNOWN, CacheEntry
+from cache.values.keys import K, Key, check_keys
 
 SLICE: Final = 4096
 """Keys that a call handles before other tasks get a turn."""

@@ -6,8 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
-from cache.codec import decode_key
-from cache.durations import DEFAULT
+from cache.api import V
 from cache.errors import CacheError
 from cache.features.drivers import is_blocking
 from cache.features.entries.numbers import check_numbers
@@ -26,8 +25,9 @@ from cache.features.entries.options import condition_of, seconds_until
 from cache.features.entries.reads import Reads
 from cache.features.failures import raise_failed
 from cache.features.loads.loader import Source
-from cache.interface import V
-from cache.keys import K, Key, Ttl, check_keys, check_tags
+from cache.values.codec import decode_key
+from cache.values.durations import DEFAULT
+from cache.values.keys import K, Key, Ttl, check_keys, check_tags
 
 BATCH: Final = 256
 BATCH_BYTES: Final = 1 << 20

@@ -6,19 +6,19 @@ import inspect
 from collections.abc import Iterable
 from typing import Any
 
-from cache.cached_factory import is_counted, limit_of
-from cache.durations import DEFAULT, Default
-from cache.entries import ABSENT
+from cache.api import V
 from cache.errors import CacheError, CodecError
 from cache.features.entries.reads import Reads
+from cache.features.loads.cached_factory import is_counted, limit_of
+from cache.features.loads.flights import Factory, Loaded, check_factory
 from cache.features.loads.loader import Loader, Made
 from cache.features.loads.operations import BeginLoad, BeginOwnLoad, Reserve, StoreReserved
-from cache.flights import Factory, Loaded, check_factory
-from cache.interface import V
-from cache.keys import Key, Ttl, check_tags
-from cache.sharing import check_reusable
 from cache.store.addresses import At
-from cache.unusable_values import LoadResult
+from cache.values.durations import DEFAULT, Default
+from cache.values.entries import ABSENT
+from cache.values.keys import Key, Ttl, check_tags
+from cache.values.sharing import check_reusable
+from cache.values.unusable import LoadResult
 
 
 class Loads(Reads[V]):

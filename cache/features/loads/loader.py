@@ -12,20 +12,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from typing import Any, Final, NamedTuple, Protocol
 
-from cache.asyncio_cleanup import FutureWaiters
-from cache.cached_factory import RequestLimit, unlimited
 from cache.errors import CacheError, ClosedError, LoaderError, StoreError
 from cache.features.backend import Backend, run_each
 from cache.features.drivers import is_blocking
+from cache.features.loads.cached_factory import RequestLimit, unlimited
 from cache.features.loads.operations import BeginLoad, EndLoad, Found, Granted, Outcome, Running
-from cache.logs import GuardedLogger
-from cache.remote_errors import pack_error, unpack_error
-from cache.sharing import private_error
+from cache.features.loads.waits import Waits
+from cache.runtime.asyncio_cleanup import FutureWaiters
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.threads import running_loop, singleton
 from cache.store.addresses import At
 from cache.store.operation import Operation, R
-from cache.threads import running_loop, singleton
-from cache.unusable_values import LoadResult
-from cache.waits import Waits
+from cache.values.remote_errors import pack_error, unpack_error
+from cache.values.sharing import private_error
+from cache.values.unusable import LoadResult
 
 logger = GuardedLogger(__name__)
 

@@ -11,16 +11,16 @@ from typing import Any, Final
 
 from msgspec.msgpack import decode, encode
 
-from cache.codec import decode_key, decode_value
+from cache.api import V
 from cache.errors import CodecError, ConfigError
 from cache.features.all_keys import BATCH, AllKeys, check_batch
 from cache.features.drivers import is_blocking
 from cache.features.queries.conditions import Range, ranges_of, with_index
-from cache.interface import V
-from cache.keys import Key
 from cache.store.addresses import At
 from cache.store.operation import Operation
 from cache.store.rows import Rows
+from cache.values.codec import decode_key, decode_value
+from cache.values.keys import Key
 
 INDEXES: Final = "indexes"
 BUILD_STEP: Final = 200

@@ -11,14 +11,14 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, Final, TypeVar
 
-from cache.codec import decode_key
 from cache.errors import IndeterminateError, OperationTimeoutError, StoreError, WrongLoopError
 from cache.features.drivers import Tasks, is_blocking
 from cache.features.stores.config import StoreConfig
 from cache.features.stores.operations import Pending
+from cache.runtime.threads import running_loop
 from cache.store.addresses import At
-from cache.threads import running_loop
-from cache.values import ValueCodec
+from cache.values.codec import decode_key
+from cache.values.encoder import ValueCodec
 
 R = TypeVar("R")
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cache.errors import require
-from cache.keys import Key
-from cache.options import read_fields
-from cache.serializers import Serializer
+from cache.values.keys import Key
+from cache.values.options import read_fields
+from cache.values.serializers import Serializer
 
 THROUGH: Final = "through"
 BEHIND: Final = "behind"

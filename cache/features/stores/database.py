@@ -9,12 +9,10 @@ from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
-from cache.codec import decode_key
-from cache.durations import Default, parse_ttl
-from cache.entries import ABSENT
 from cache.errors import CacheError, CodecError, IndeterminateError, OverloadedError, StoreError
 from cache.features.backend import Backend, run_each
 from cache.features.entries.operations import Put
+from cache.features.loads.flights import Loaded
 from cache.features.loads.loader import Made
 from cache.features.stores.calls import Calls, Home, is_unknown
 from cache.features.stores.config import BEHIND, StoreConfig
@@ -31,10 +29,12 @@ from cache.features.stores.operations import (
     Staged,
     StageInMemory,
 )
-from cache.flights import Loaded
 from cache.store.addresses import At
 from cache.store.operation import Operation, R
-from cache.unusable_values import LoadResult
+from cache.values.codec import decode_key
+from cache.values.durations import Default, parse_ttl
+from cache.values.entries import ABSENT
+from cache.values.unusable import LoadResult
 
 WAIT_STEP: Final = 0.02
 """Seconds between two looks at a key that waits for the database."""

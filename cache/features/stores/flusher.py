@@ -10,15 +10,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
-from cache.asyncio_cleanup import time_limit
-from cache.codec import decode_key
 from cache.errors import CacheError
 from cache.features.backend import Backend, run_each
 from cache.features.stores.calls import Calls, is_unknown
 from cache.features.stores.config import StoreConfig, overrides
 from cache.features.stores.operations import CountPending, Finish, Pending, Postpone, Take
-from cache.logs import GuardedLogger
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.logs import GuardedLogger
 from cache.store.addresses import At
+from cache.values.codec import decode_key
 
 logger = GuardedLogger(__name__)
 

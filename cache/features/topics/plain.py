@@ -16,17 +16,17 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.msgpack import Decoder, encode
 
-from cache.codec import decode_value, encode_value
 from cache.errors import ConfigError
 from cache.features.backend import Backend
 from cache.features.drivers import is_blocking
 from cache.features.streams import Stream
-from cache.globs import check_ranges, expression
-from cache.keys import plain_text
 from cache.store.addresses import TOPICS, At, locate
 from cache.store.operation import Operation
 from cache.store.records import Message
 from cache.store.rows import Rows
+from cache.values.codec import decode_value, encode_value
+from cache.values.globs import check_ranges, expression
+from cache.values.keys import plain_text
 
 NAME_MAX: Final = 256
 QUEUE_MAX: Final = 1024

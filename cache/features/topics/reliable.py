@@ -6,7 +6,6 @@ import struct
 from dataclasses import dataclass
 from typing import Any, Final
 
-from cache.codec import decode_value, encode_value
 from cache.errors import ConfigError
 from cache.features.backend import Backend
 from cache.features.streams import FETCH, Stream, pack_position, unpack_position
@@ -15,6 +14,7 @@ from cache.store.addresses import At
 from cache.store.operation import Operation
 from cache.store.records import PLACE, Message, number_of
 from cache.store.rows import Rows
+from cache.values.codec import decode_value, encode_value
 
 RELIABLE: Final = "\0reliable"
 

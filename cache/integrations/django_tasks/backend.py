@@ -14,8 +14,8 @@ from django.utils import timezone
 from cache.durable import SyncApp, UsageError
 from cache.integrations.django_tasks import results
 from cache.integrations.django_tasks.dispatch import Dispatcher
-from cache.threads import running_loop
-from cache.transactions import after_commits, open_transactions
+from cache.runtime.threads import running_loop
+from cache.runtime.transactions import after_commits, open_transactions
 
 _DISPATCHERS: Final[dict[str, Dispatcher]] = {}
 """Django constructs a backend for each thread. Those with the same settings share one app."""

@@ -11,10 +11,10 @@ import asyncio
 import json
 from typing import Any, Final, Protocol
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.scope import Scope
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory, Transport
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.scope import Scope
 from cache.testing.proxy.links import Links, Route
 from cache.testing.proxy.switch import unwrap, wrap
 

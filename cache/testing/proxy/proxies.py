@@ -9,7 +9,7 @@ from random import Random
 from typing import Any, Final, Self
 
 from cache.cluster.ids import format_address, parse_address
-from cache.cluster.scope import Scope
+from cache.runtime.scope import Scope
 from cache.testing.proxy.packets import PacketRelay
 from cache.testing.proxy.relay import Connection
 from cache.testing.proxy.toxics import STREAMS, PacketPath, ProxyError, Toxic, changed_toxic

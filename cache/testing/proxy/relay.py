@@ -12,9 +12,9 @@ from contextlib import suppress
 from random import Random
 from typing import Final, Protocol, cast
 
-from cache.asyncio_cleanup import time_limit
 from cache.cluster.transport.base import reset_stream
-from cache.logs import GuardedLogger
+from cache.runtime.asyncio_cleanup import time_limit
+from cache.runtime.logs import GuardedLogger
 from cache.testing.proxy.shaping import End, Item, Pipe
 from cache.testing.proxy.toxics import STREAMS, Stream, Toxic
 

@@ -27,12 +27,12 @@ from typing import Any, Final, TypeVar
 import msgpack
 from xxhash import xxh3_64_digest
 
+from cache.cluster.storage import records
+from cache.cluster.storage.base import PENDING_BYTES_MAX, Identity
+from cache.cluster.storage.memory import SortedRecords
+from cache.cluster.storage.recorded import Found, Reader, RecordedStorage
+from cache.cluster.storage.records import Change, Cut, Record
 from cache.errors import StorageFailedError, StorageFullError, StorageInUseError
-from cache.storage import records
-from cache.storage.base import PENDING_BYTES_MAX, Identity
-from cache.storage.memory import SortedRecords
-from cache.storage.recorded import Found, Reader, RecordedStorage
-from cache.storage.records import Change, Cut, Record
 from cache.testing.sim.kernel import Kernel
 
 T = TypeVar("T")

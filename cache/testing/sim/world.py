@@ -23,10 +23,10 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final, TypeVar
 
-from cache.asyncio_cleanup import swap_running
 from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.storage import Identity, Storage
+from cache.cluster.storage import Identity, Storage
+from cache.runtime.asyncio_cleanup import swap_running
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.kernel import Kernel
 from cache.testing.sim.loop import Oscillator, SimLoop

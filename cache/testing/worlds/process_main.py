@@ -16,7 +16,7 @@ from typing import Any
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.node import Node
-from cache.cluster.scope import Scope
+from cache.runtime.scope import Scope
 from cache.testing.worlds.relayed import environment_from
 
 

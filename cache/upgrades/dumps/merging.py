@@ -16,8 +16,8 @@ from typing import BinaryIO, Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
-from cache.clock import SystemClock
-from cache.logs import GuardedLogger
+from cache.runtime.clock import SystemClock
+from cache.runtime.logs import GuardedLogger
 from cache.upgrades.dumps.records import (
     NEVER,
     Block,

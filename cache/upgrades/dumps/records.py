@@ -20,7 +20,7 @@ from typing import Annotated, BinaryIO, Final
 import msgspec
 from xxhash import xxh3_64_digest
 
-from cache.clock import SystemClock
+from cache.runtime.clock import SystemClock
 
 FIRST_LINE: Final = b"cachegrid dump 1\n"
 LENGTH_BYTES: Final = 4

@@ -9,9 +9,8 @@ from typing import Final
 
 import msgspec
 
-from cache.codec import decode_key, decode_value, tags_of, untagged
 from cache.errors import CodecError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 from cache.upgrades.stored import (
     Place,
     Segment,
@@ -22,6 +21,7 @@ from cache.upgrades.stored import (
     StoredTopic,
     StoredWrite,
 )
+from cache.values.codec import decode_key, decode_value, tags_of, untagged
 
 logger = GuardedLogger(__name__)
 

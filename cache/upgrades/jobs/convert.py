@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from msgspec.structs import astuple
 
-from cache.codec import decode_value
 from cache.durable.data import moving
 from cache.durable.data.duties import next_tick
 from cache.durable.data.moving import PAGE_BYTES, PAGE_ROWS, Move
@@ -32,9 +31,10 @@ from cache.durable.data.transitions import ROW_BYTES
 from cache.durable.databases.base import Database
 from cache.durable.moving import Side
 from cache.errors import ConfigError
-from cache.logs import GuardedLogger
-from cache.threads import in_thread
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.threads import in_thread
 from cache.upgrades.jobs.records import OldRun, OnDamage, Records, raise_damage
+from cache.values.codec import decode_value
 
 # Any: the values of columns and the results of operations, in this whole module.
 

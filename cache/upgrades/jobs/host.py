@@ -15,9 +15,9 @@ from cache.durable.data.rows import Gate
 from cache.durable.databases.base import Database
 from cache.durable.moving import Side
 from cache.errors import ConfigError
-from cache.file_locks import lock_file, unlock_file
-from cache.folders import sync_folder
-from cache.threads import in_thread
+from cache.runtime.file_locks import lock_file, unlock_file
+from cache.runtime.folders import sync_folder
+from cache.runtime.threads import in_thread
 from cache.upgrades.jobs import convert, journal
 from cache.upgrades.jobs.records import OnDamage, raise_damage
 

@@ -22,7 +22,7 @@ from zlib import crc32
 
 import msgspec
 
-from cache.folders import sync_data, sync_folder
+from cache.runtime.folders import sync_data, sync_folder
 from cache.upgrades.jobs.records import OnDamage
 
 FORMAT: Final = b"cachegrid journal 1"

@@ -22,7 +22,7 @@ from cache.durable.data.rows import SHARD_COUNT
 from cache.durable.databases.base import Database
 from cache.durable.databases.postgres.connection import Connection, failure
 from cache.errors import ConfigError
-from cache.threads import in_thread
+from cache.runtime.threads import in_thread
 from cache.upgrades.jobs import convert
 
 # Any: the values of columns, in this whole module.

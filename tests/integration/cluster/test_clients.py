@@ -20,7 +20,7 @@ from cache.cluster.client import blocking, line
 from cache.cluster.ids import parse_address
 from cache.cluster.transport import inbound, rpc
 from cache.errors import CodecError, JoinRefusedError, OperationTimeoutError, UnavailableError
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.sockets
 

@@ -9,8 +9,8 @@ from cache import MapPolicy
 from cache.cluster.replication.feed import BackupFeed
 from cache.store.addresses import locate_in_cluster
 from cache.store.changes import ENTRY, ItemsChange
-from tests.integration.inside import keys_of, node_of, reset_connections, run_on, until_without
-from tests.integration.simulated import simulated
+from tests.support.inside import keys_of, node_of, reset_connections, run_on, until_without
+from tests.support.simulated import simulated
 
 
 async def call(cluster, index, kind, key, method, *arguments, **options):

@@ -14,9 +14,9 @@ from cache import LocalCache, cached
 from cache.cluster import ClusterConfig, StoreConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import CacheError, RejectedError
-from cache.flights import SingleFlight
+from cache.features.loads.flights import SingleFlight
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of, run_on
+from tests.support.inside import node_of, run_on
 
 TIMEOUT = 1.5
 """Seconds for an operation: less than it takes to call a silent member dead."""

@@ -16,7 +16,7 @@ from cache.cluster.transport.base import ProtocolFactory
 from cache.cluster.transport.detours import DIRECT_INTERVAL
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
 from cache.testing.sim.network import SimStream, SimTransport
-from tests.integration.inside import node_of, run_on
+from tests.support.inside import node_of, run_on
 
 KEYS = [f"key{number}" for number in range(40)]
 

@@ -24,9 +24,9 @@ from cache.cluster.ids import Address, format_address
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.running import WorldName
 from tests.integration.cluster.test_discovery import Board
-from tests.integration.dns_server import name_server
-from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.support.dns_server import name_server
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 NAME = "cache.test."
 SRV = "_cache._tcp.test."

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from tests.ports import host_address
+from tests.support.ports import host_address
 
 PROGRAM: Final = """
 import asyncio, json, os, signal, warnings

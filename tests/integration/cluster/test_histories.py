@@ -6,14 +6,14 @@ import pytest
 
 from cache import CacheError, NoQuorumError
 from cache.cluster import PeersFunction
-from tests.integration.inside import (
+from tests.support.inside import (
     keys_of,
     node_of,
     reset_connections,
     run_on,
     until_without,
 )
-from tests.integration.simulated import simulated
+from tests.support.simulated import simulated
 
 KEYS = {f"key-{number}": number for number in range(200)}
 

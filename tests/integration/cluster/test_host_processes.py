@@ -16,8 +16,8 @@ import pytest
 from cache.testing.history import Operation, Outcome, read_history
 from cache.testing.linearizability import check
 from cache.testing.models import Counter, Register
-from tests.integration import host_processes
-from tests.integration.waiting import eventually
+from tests.support import host_processes
+from tests.support.waiting import eventually
 
 PATIENCE = 60.0
 

@@ -44,7 +44,7 @@ from cache.cluster.wire.packets import (
 from cache.cluster.wire.registry import Request
 from cache.features.entries.operations import Edits, Put
 from cache.store.addresses import locate_in_cluster
-from tests.fuzz.mutate import packet_key, packet_mac
+from tests.support.fuzz.mutate import packet_key, packet_mac
 from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually
 
 pytestmark = pytest.mark.sockets

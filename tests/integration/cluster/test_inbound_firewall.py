@@ -21,7 +21,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
 from cache.testing.sim.network import SimStream, SimTransport
-from tests.integration.inside import node_of, run_on
+from tests.support.inside import node_of, run_on
 from tests.unit.cluster.consistent.groups import pause
 
 

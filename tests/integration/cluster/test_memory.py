@@ -4,8 +4,8 @@ import pytest
 
 from cache import CodecError
 from cache.cluster import LimitsConfig, MapPolicy
-from tests.integration.inside import node_of
-from tests.integration.simulated import simulated
+from tests.support.inside import node_of
+from tests.support.simulated import simulated
 
 LIMIT = 2 << 20
 

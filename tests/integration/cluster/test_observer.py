@@ -22,10 +22,10 @@ from cache.cluster.monitoring import history, views
 from cache.cluster.monitoring.chronicle import Chronicle
 from cache.cluster.monitoring.observer import Observer
 from cache.cluster.monitoring.report_types import STEP, STEPS
-from cache.codec import encode_key
 from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
 from cache.testing import TestCluster, cluster_test, run_cluster
-from tests.integration.inside import keys_of, node_of, run_on
+from cache.values.codec import encode_key
+from tests.support.inside import keys_of, node_of, run_on
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ import pytest
 from cache.cluster import LimitsConfig, MapStore, StoreConfig
 from cache.cluster.monitoring import views
 from cache.errors import CacheError, OverloadedError
-from cache.keys import Key
 from cache.testing import TestCluster, cluster_test, run_cluster
-from tests.integration.inside import node_of, run_on
+from cache.values.keys import Key
+from tests.support.inside import node_of, run_on
 
 pytestmark = pytest.mark.slow
 

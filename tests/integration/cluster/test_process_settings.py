@@ -10,8 +10,8 @@ import pytest
 
 from cache.cluster import MapPolicy, MapStore, StoreConfig
 from cache.errors import ConfigError
-from cache.keys import Key
 from cache.testing import TestCluster, cluster_test, run_cluster
+from cache.values.keys import Key
 
 
 class Echo(MapStore):

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from cache import IndeterminateError, NoQuorumError, OverloadedError
-from tests.integration.inside import forbid_tunnels, keys_of, node_of
-from tests.integration.simulated import simulated
+from tests.support.inside import forbid_tunnels, keys_of, node_of
+from tests.support.simulated import simulated
 
 
 @simulated(size=2, partition_count=4, write_quorum=2)

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from cache import IndeterminateError
-from tests.integration.inside import keys_of, node_of, reset_connections, run_on
-from tests.integration.simulated import simulated
+from tests.support.inside import keys_of, node_of, reset_connections, run_on
+from tests.support.simulated import simulated
 
 WRITES = {
     "incr": (lambda users, key: users.incr(key), 2, 2),

@@ -17,9 +17,9 @@ from cache.cluster.membership.service import EXCHANGES_MAX, MembershipService
 from cache.cluster.membership.swim import Swim
 from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
-from tests.fake_dns import fake_dns
-from tests.integration.inside import node_of, run_on
-from tests.ports import free_ports
+from tests.support.fake_dns import fake_dns
+from tests.support.inside import node_of, run_on
+from tests.support.ports import free_ports
 
 
 def run_with_preset(

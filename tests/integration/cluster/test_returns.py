@@ -8,8 +8,8 @@ import pytest
 from cache import UnavailableError
 from cache.cluster import ClusterConfig, Node, StoreConfig
 from cache.testing import RecordingStore
-from tests.integration.inside import close, keys_of, node_of, run_on
-from tests.integration.simulated import simulated
+from tests.support.inside import close, keys_of, node_of, run_on
+from tests.support.simulated import simulated
 
 KEYS = {f"key-{number}": number for number in range(200)}
 

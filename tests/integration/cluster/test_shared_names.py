@@ -15,10 +15,10 @@ import trustme
 from cache.cluster import ClusterClient, ClusterConfig, ConsistentConfig, Node, Siblings, TlsConfig
 from cache.cluster.hosting.settings import store_place
 from cache.errors import JoinRefusedError
-from tests.fake_dns import fake_dns
 from tests.integration.hosts.members import with_member
-from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.support.fake_dns import fake_dns
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 pytestmark = [
     pytest.mark.sockets,

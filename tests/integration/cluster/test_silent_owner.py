@@ -16,8 +16,8 @@ from cache.cluster import DistributedMap, Node
 from cache.cluster.config import GossipConfig
 from cache.errors import CacheError, UnavailableError
 from cache.testing import TestCluster, run_cluster
-from tests.integration.counting import Counter, consensus_test
-from tests.integration.inside import node_of, run_on
+from tests.support.counting import Counter, consensus_test
+from tests.support.inside import node_of, run_on
 
 KEY: Final = "ada"
 IN_TIME: Final = 0.3

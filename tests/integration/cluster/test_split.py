@@ -6,8 +6,8 @@ import pytest
 
 from cache import CacheError, IndeterminateError, NoQuorumError
 from cache.cluster.replication import replicas
-from tests.integration.inside import keys_of, node_of, reset_connections, run_on, until_without
-from tests.integration.simulated import simulated
+from tests.support.inside import keys_of, node_of, reset_connections, run_on, until_without
+from tests.support.simulated import simulated
 
 KEYS = {f"key-{number}": number for number in range(200)}
 

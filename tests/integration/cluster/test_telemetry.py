@@ -21,8 +21,8 @@ from cache.cluster.transport.messages import Traced
 from cache.cluster.wire.encoding import encode_message
 from cache.errors import CacheError, ConfigError, WrongTypeError
 from tests.integration.hosts.members import end_members
-from tests.integration.waiting import eventually
-from tests.ports import host_address
+from tests.support.ports import host_address
+from tests.support.waiting import eventually
 
 # Any: data points of several types, in this whole module.
 

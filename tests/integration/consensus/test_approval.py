@@ -33,9 +33,9 @@ from cache.cluster.consistent.state.commands import VALUE_BYTES_MAX
 from cache.errors import CacheError, ConfigError, JoinRefusedError, NoQuorumError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.members import MemberHandle
-from tests.integration.inside import node_of
-from tests.integration.listening import listen
-from tests.ports import free_port
+from tests.support.inside import node_of
+from tests.support.listening import listen
+from tests.support.ports import free_port
 from tests.unit.durable.worlds import wait
 
 ASK: dict[str, Any] = {"admit": "ask", "partition_count": 16}

@@ -11,7 +11,7 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.errors import CorruptStorageError, NoQuorumError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.running import run_cluster
-from tests.integration.counting import (
+from tests.support.counting import (
     AT_START,
     Counter,
     add_many,

@@ -11,7 +11,7 @@ from cache.errors import IndeterminateError, RejectedError
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster
 from cache.testing.sim.world import ProcessKilledError
-from tests.integration.counting import AT_START, Counter, leader_of, uuids
+from tests.support.counting import AT_START, Counter, leader_of, uuids
 
 SEEDS = 6
 SIZE = 5

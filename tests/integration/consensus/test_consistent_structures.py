@@ -24,8 +24,8 @@ from cache.testing import TestCluster, cluster_test
 from cache.testing.history import Operation, Outcome, Recorder
 from cache.testing.linearizability import check
 from cache.testing.models import Counter, Register
-from tests.integration.counting import AT_START, consensus_test, leader_of
-from tests.integration.inside import node_of, run_on
+from tests.support.counting import AT_START, consensus_test, leader_of
+from tests.support.inside import node_of, run_on
 
 
 def consistent(cluster: TestCluster, index: int) -> Consistent:

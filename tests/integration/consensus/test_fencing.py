@@ -14,8 +14,8 @@ from cache.errors import CacheError
 from cache.testing import MemberHandle, TestCluster
 from cache.testing.running import run_cluster
 from cache.testing.sim.world import ProcessKilledError
-from tests.integration.counting import AT_START, consensus_test
-from tests.integration.shared_log import DISK, LOCAL, others
+from tests.support.counting import AT_START, consensus_test
+from tests.support.shared_log import DISK, LOCAL, others
 
 COMPACT = ConsistentConfig.local(
     found_at_start=True, raft=RaftConfig(snapshot_interval=50, snapshot_trailing=10)

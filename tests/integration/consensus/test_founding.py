@@ -12,8 +12,8 @@ import pytest
 
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster
-from tests.integration.counting import AT_START, Counter, infos, leader_of, uuids
-from tests.integration.inside import node_of
+from tests.support.counting import AT_START, Counter, infos, leader_of, uuids
+from tests.support.inside import node_of
 
 LATENCY = 0.02
 """Seconds of one way: a founding takes eight of them."""

@@ -9,7 +9,7 @@ from cache.cluster.node import Node
 from cache.errors import CacheError, NoQuorumError, RejectedError
 from cache.features.locks import LockToken
 from cache.testing import TestCluster, run_cluster
-from tests.integration.counting import Counter, consensus_test, leader_of, uuids, voters_of
+from tests.support.counting import Counter, consensus_test, leader_of, uuids, voters_of
 
 
 async def give_up(

@@ -23,8 +23,8 @@ from cache.testing import TestCluster
 from cache.testing.consensus import is_quorum
 from cache.testing.running import run_cluster
 from cache.testing.worlds.sockets import SocketsWorld
-from tests.integration.counting import AT_START, consensus_test
-from tests.integration.shared_log import (
+from tests.support.counting import AT_START, consensus_test
+from tests.support.shared_log import (
     COMPACT,
     DISK,
     ELECTION_MAX,

@@ -17,8 +17,8 @@ from cache.cluster import ClusterConfig, ConsistentConfig, Node, Siblings
 from cache.cluster.client.client import member_at
 from cache.errors import RejectedError, UnavailableError
 from tests.integration.hosts.members import end_members
-from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 SECRET: Final = "a shared secret"
 

@@ -12,7 +12,7 @@ from cache.cluster import ClusterConfig, Node, Siblings
 from cache.durable import App
 from cache.errors import UnavailableError
 from tests.integration.hosts.members import end_members
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
 

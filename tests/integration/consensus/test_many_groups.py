@@ -10,7 +10,7 @@ from cache.cluster.raft.founding import group_names
 from cache.cluster.raft.host import RaftHost, group_of
 from cache.errors import NoQuorumError
 from cache.testing import TestCluster, cluster_test
-from tests.integration.counting import consensus_test, uuids
+from tests.support.counting import consensus_test, uuids
 
 FOUR = ConsistentConfig.local(found_at_start=True, groups=4)
 GROUPS = group_names(4)

@@ -13,8 +13,8 @@ from cache.cluster.raft.messages import Heartbeat, RaftEnvelope, encode
 from cache.cluster.transport.rpc import Peer
 from cache.errors import CacheError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
-from tests.integration.counting import Counter, add_many, consensus_test, leader_of, voters_of
-from tests.integration.inside import node_of, run_on
+from tests.support.counting import Counter, add_many, consensus_test, leader_of, voters_of
+from tests.support.inside import node_of, run_on
 
 
 @pytest.mark.sim

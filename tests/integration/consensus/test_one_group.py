@@ -13,7 +13,7 @@ from cache.cluster import ConsistentConfig
 from cache.cluster.raft.stored import StoredLogs
 from cache.errors import NoQuorumError, StorageError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
-from tests.integration.counting import Counter, leader_of, uuids
+from tests.support.counting import Counter, leader_of, uuids
 
 pytestmark = [pytest.mark.sim, pytest.mark.slow]
 

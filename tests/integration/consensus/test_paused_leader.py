@@ -10,8 +10,8 @@ from cache.cluster.consistent.state.commands import LogRead, Records, decode_res
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.messages import GroupReply, QueryGroup
 from cache.testing import MemberHandle, TestCluster
-from tests.integration.counting import consensus_test
-from tests.integration.shared_log import append, log_of, observer, others, read
+from tests.support.counting import consensus_test
+from tests.support.shared_log import append, log_of, observer, others, read
 
 SOON = 30.0
 """Seconds for what takes real processes on a busy machine long."""

@@ -15,8 +15,8 @@ from cache.cluster.raft.messages import CallGroup, GroupReply, Kind, ReplicaId, 
 from cache.errors import IndeterminateError
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster
-from tests.integration.counting import AT_START, consensus_test
-from tests.integration.shared_log import (
+from tests.support.counting import AT_START, consensus_test
+from tests.support.shared_log import (
     DISK,
     ELECTION_MAX,
     Leaders,

@@ -9,7 +9,7 @@ from itertools import permutations
 import pytest
 
 from cache.testing import TestCluster, run_cluster
-from tests.integration.counting import AT_START, Counter, consensus_test, leader_of, voters_of
+from tests.support.counting import AT_START, Counter, consensus_test, leader_of, voters_of
 
 ORDERS = [*permutations(range(3)), (0, 1, 2, 3), (3, 2, 1, 0), (0, 1, 2, 3, 4), (4, 3, 2, 1, 0)]
 """Orders of stopping, counted from the leader."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.etcd_server import etcd_server
-from tests.integration.postgres_server import MISSING, PROGRAMS, postgres_server
+from tests.support.etcd_server import etcd_server
+from tests.support.postgres_server import MISSING, PROGRAMS, postgres_server
 
 
 @pytest.fixture(scope="session")

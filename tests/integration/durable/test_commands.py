@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from cache.cli.commands import cli
 from cache.durable import App, Entity, TaskFailedError, Tick, progress, signal
-from tests.integration.waiting import eventually
+from tests.support.waiting import eventually
 
 
 class Account(Entity):

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.processes
 
 HEAD = """
 import asyncio, os, signal, sys, threading, time
-from cache.background import loop_thread
+from cache.runtime.background import loop_thread
 from cache.durable import App, SyncApp
 
 app, has_begun = App("local://"), threading.Event()

@@ -23,10 +23,10 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from tests.integration.etcd_server import etcd_server
-from tests.integration.waiting import eventually
-from tests.ports import free_port
-from tests.simulations.kills import ROOT
+from tests.support.etcd_server import etcd_server
+from tests.support.ports import free_port
+from tests.support.simulations.kills import ROOT
+from tests.support.waiting import eventually
 
 # Any: JSON, in this whole module.
 

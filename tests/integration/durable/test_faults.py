@@ -12,7 +12,7 @@ import pytest
 
 from cache.durable import App, AppConfig, SyncApp
 from cache.errors import CorruptStorageError, StorageFailedError, UnavailableError
-from tests.simulations.kills import ROOT
+from tests.support.simulations.kills import ROOT
 
 pytestmark = pytest.mark.processes
 

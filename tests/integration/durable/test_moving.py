@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from cache import ConfigError
-from cache.clock import SystemClock
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.durable import App, AppConfig, Entity, MovedError, Workers, signal, token
 from cache.durable.data import moving
 from cache.durable.databases.host.database import HostDatabase
-from tests.integration.postgres_server import MISSING, PROGRAMS, postgres_server
-from tests.releases.states import reaches
+from cache.runtime.clock import SystemClock
+from tests.integration.releases.states import reaches
+from tests.support.postgres_server import MISSING, PROGRAMS, postgres_server
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -34,9 +34,9 @@ from cache.errors import (
     UnavailableError,
 )
 from tests.integration.durable.test_stores import Counter
-from tests.integration.postgres_server import postgres_server
-from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.postgres_server import postgres_server
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -21,8 +21,8 @@ from cache.cluster import ClusterConfig, ConsistentConfig, JoinRequested, Node
 from cache.durable import App, SyncApp, TaskFailedError, UsageError, http, shell
 from cache.durable import signal as wait_for_signal
 from cache.durable.ready import BODY_BYTES_MAX, OUTPUT_BYTES_MAX, HttpError
-from tests.ports import without_strangers
-from tests.simulations.kills import ROOT, WORKERS, raft_urls, run_kills
+from tests.support.ports import without_strangers
+from tests.support.simulations.kills import ROOT, WORKERS, raft_urls, run_kills
 
 pytestmark = pytest.mark.processes
 

@@ -31,8 +31,8 @@ from cache.durable import (
 from cache.durable.board import Board
 from cache.durable.data.history import LEAST
 from cache.durable.data.rows import Kept
-from tests.integration.etcd_server import etcd_server
-from tests.integration.waiting import eventually
+from tests.support.etcd_server import etcd_server
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import pytest
 from cache.durable import TaskFailedError
 from tests.integration.durable.supervised import declare
 from tests.integration.host.workers import until
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.processes
 

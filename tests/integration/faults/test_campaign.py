@@ -13,8 +13,8 @@ from pathlib import Path
 import apsw
 import pytest
 
-from tests.simulations.campaign.run import run_schedule, run_seed
-from tests.simulations.campaign.schedule import MAPS, parse
+from tests.support.simulations.campaign.run import run_schedule, run_seed
+from tests.support.simulations.campaign.schedule import MAPS, parse
 
 pytestmark = pytest.mark.sim
 
@@ -54,7 +54,14 @@ def test_the_stores_of_a_run_are_freed() -> None:
 
 def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
     def traces(hash_seed: str) -> list[str]:
-        command = [sys.executable, "-m", "tests.simulations.campaign", "--trace", "--seeds", "5"]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.support.simulations.campaign",
+            "--trace",
+            "--seeds",
+            "5",
+        ]
         output = subprocess.check_output(
             [*command, "--out", str(tmp_path)],
             env=os.environ | {"PYTHONHASHSEED": hash_seed},

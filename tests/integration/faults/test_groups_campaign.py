@@ -7,10 +7,10 @@ from typing import Final
 
 import pytest
 
-from tests.simulations.campaign.groups.schedule import CONSISTENT, draw_groups
-from tests.simulations.campaign.result import Result
-from tests.simulations.campaign.run import run_schedule
-from tests.simulations.campaign.schedule import Fault, Schedule
+from tests.support.simulations.campaign.groups.schedule import CONSISTENT, draw_groups
+from tests.support.simulations.campaign.result import Result
+from tests.support.simulations.campaign.run import run_schedule
+from tests.support.simulations.campaign.schedule import Fault, Schedule
 
 BLOCK: Final = 4
 

@@ -21,7 +21,7 @@ from cache.testing.proxy.toxiproxy import ENVIRONMENT
 from cache.testing.worlds.processes import ProcessesWorld
 from cache.testing.worlds.sockets import SocketsWorld
 from cachegrid_pytest import ClusterMaker
-from tests.integration.proxy_server import proxy_server
+from tests.support.proxy_server import proxy_server
 
 PARTITIONS = 32
 WITHIN = 10.0

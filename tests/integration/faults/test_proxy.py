@@ -19,8 +19,8 @@ from cache.testing.proxy import Proxies, Proxy, Toxic
 from cache.testing.proxy.api import serve
 from cache.testing.proxy.relay import PIPE_BYTES_MAX
 from cache.testing.proxy.toxics import toxic_from_json
-from tests.integration.proxy_server import proxy_server
-from tests.integration.waiting import eventually
+from tests.support.proxy_server import proxy_server
+from tests.support.waiting import eventually
 
 WITHIN = 10.0
 QUIET = 0.2

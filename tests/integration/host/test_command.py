@@ -12,8 +12,8 @@ import pytest
 import cache
 from cache.cluster import MapPolicy, MapStore, StoreConfig
 from cache.durable import App
-from tests.integration.http_client import fetch
-from tests.integration.waiting import eventually
+from tests.support.http_client import fetch
+from tests.support.waiting import eventually
 
 ENVIRONMENT = {name: text for name, text in os.environ.items() if not name.startswith("CACHE_")}
 

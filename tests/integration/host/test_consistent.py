@@ -12,8 +12,8 @@ from contextlib import contextmanager
 import pytest
 
 import cache
-from tests.ports import free_port
-from tests.releases.fixtures import unpack
+from tests.integration.releases.fixtures import unpack
+from tests.support.ports import free_port
 
 HOLD = """
 import sys, cache

@@ -14,10 +14,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import cache
 from cache.cluster.telemetry import instrument
-from tests.integration.browser import browser, needs_chromium
-from tests.integration.http_client import fetch, free_address
 from tests.integration.servers.test_dashboard import command
-from tests.integration.waiting import eventually
+from tests.support.browser import browser, needs_chromium
+from tests.support.http_client import fetch, free_address
+from tests.support.waiting import eventually
 
 FORKING = """
 import os, sys, cache

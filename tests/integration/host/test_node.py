@@ -9,7 +9,7 @@ import pytest
 import cache
 from cache.cluster import Node, Siblings, siblings_config
 from cache.durable import App
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 SECRET = "a secret of sufficient length"
 

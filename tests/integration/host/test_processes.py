@@ -20,12 +20,12 @@ import pytest
 
 import cache
 from cache import CacheError, Loaded, SyncCache, UnavailableError
-from cache.codec import encode_key, encode_value
 from cache.features.loads import operations
 from cache.store.addresses import locate
 from cache.store.files import STUCK_SECONDS
 from cache.store.operation import Operation
 from cache.store.shards import BusyError
+from cache.values.codec import encode_key, encode_value
 from tests.integration.host.workers import until
 
 ENTRIES = {f"session:{number}": number for number in range(1000)}

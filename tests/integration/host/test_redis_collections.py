@@ -10,11 +10,11 @@ import pytest
 import redis
 
 import cache
-from cache.cluster.resp.operations import RunCommands
 from cache.errors import IndeterminateError
+from cache.features.redis.operations import RunCommands
 from tests.integration.host.test_redis_port import client, port, served, shop
 from tests.integration.host.workers import until
-from tests.integration.resp_client import RawClient, encode, redis_server
+from tests.support.resp_client import RawClient, encode, redis_server
 
 __all__ = ["client", "port", "served", "shop"]  # Fixtures.
 

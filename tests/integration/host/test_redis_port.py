@@ -14,10 +14,10 @@ from redis.retry import Retry
 
 import cache
 from tests.integration.host.workers import until
-from tests.integration.resp_client import RawClient, redis_server
-from tests.integration.resp_script import sections
 from tests.integration.servers.test_resp_parity import TRANSACTIONS, differences, replies
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.resp_client import RawClient, redis_server
+from tests.support.resp_script import sections
 
 WORKER = """
 import os, sys, cache

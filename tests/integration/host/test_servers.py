@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.documented import blocks_of
+from tests.integration.docs.documented import blocks_of
 
 pytestmark = [
     pytest.mark.processes,

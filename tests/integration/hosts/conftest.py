@@ -9,7 +9,7 @@ import pytest
 
 from tests.integration.host.workers import Worker, until
 from tests.integration.hosts.members import end_members, member_pid
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 SECRET = "the secret of the hosts"
 

@@ -6,10 +6,10 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from cache.background import LoopThread
 from cache.cluster import Node
 from cache.cluster.hosting.files import MemberFiles
 from cache.cluster.hosting.post import Post
+from cache.runtime.background import LoopThread
 from cache.store.folder import Place
 from tests.integration.host.workers import until
 

@@ -19,8 +19,8 @@ from cache.cluster.config.raft import RaftConfig
 from cache.durable import App
 from cache.durable.data.queries import ReadNames
 from tests.integration.durable.shop import Shop
-from tests.integration.waiting import eventually
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

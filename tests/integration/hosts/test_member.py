@@ -25,7 +25,7 @@ from tests.integration.host.test_servers import is_running
 from tests.integration.host.workers import until
 from tests.integration.hosts.conftest import SECRET, is_settled, names
 from tests.integration.hosts.members import member_pid
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = [
     pytest.mark.processes,

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from cache import SyncCache
-from tests.docs.documented import ROOT
+from tests.integration.docs.documented import ROOT
 from tests.integration.host.test_servers import (
     CELERY_TASKS,
     DJANGO_SITE,

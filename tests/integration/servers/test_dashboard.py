@@ -20,9 +20,7 @@ import cache
 from cache.cli.dashboard_server import VisitedWork, metrics
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.cluster.credentials import user_token
-from cache.cluster.monitoring.dashboard import Dashboard
 from cache.cluster.monitoring.reports import Monitoring
-from cache.cluster.ports import Ports
 from cache.durable import App, TaskFailedError, Tick, progress, signal
 from cache.durable.board import Board
 from cache.errors import (
@@ -31,10 +29,12 @@ from cache.errors import (
     OperationTimeoutError,
     UnavailableError,
 )
+from cache.ports.http.dashboard import Dashboard
+from cache.ports.member import Ports
 from cache.testing import TestCluster, cluster_test
-from tests.integration.browser import Page, browser, needs_chromium
-from tests.integration.http_client import fetch
-from tests.ports import free_port
+from tests.support.browser import Page, browser, needs_chromium
+from tests.support.http_client import fetch
+from tests.support.ports import free_port
 
 # Any: JSON values and tasks, in this whole module.
 

@@ -18,8 +18,8 @@ import cache
 from cache.cluster import ClusterConfig, EtcdPeers, Node
 from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
-from tests.integration.etcd_server import Etcd, etcd_server, issue
-from tests.integration.waiting import eventually
+from tests.support.etcd_server import Etcd, etcd_server, issue
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.etcd, pytest.mark.sockets]
 

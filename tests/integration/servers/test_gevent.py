@@ -15,7 +15,7 @@ from typing import Final
 import pytest
 
 from tests.integration.hosts.members import end_members
-from tests.ports import host_address, without_strangers
+from tests.support.ports import host_address, without_strangers
 
 pytestmark = pytest.mark.processes
 

@@ -21,11 +21,11 @@ from cache.cluster import ClusterConfig, Node
 from cache.cluster.credentials import user_token
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.monitoring.port import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
 from cache.cluster.replication.feed import BackupFeed
 from cache.errors import ConfigError, NoQuorumError
-from tests.integration.http_client import fetch, free_address
-from tests.integration.waiting import eventually
+from cache.ports.http.server import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
+from tests.support.http_client import fetch, free_address
+from tests.support.waiting import eventually
 
 TOKEN = "a-long-token"
 

@@ -18,9 +18,10 @@ import trustme
 import uvloop
 
 import cache as library
-from cache.adapters.layout import BUCKETS
-from cache.adapters.loads import Attempt
-from cache.adapters.redis import RedisCache
+from cache.api import Cache
+from cache.backends.redis.cache import RedisCache
+from cache.backends.redis.layout import BUCKETS
+from cache.backends.redis.loads import Attempt
 from cache.errors import (
     BatchError,
     CacheError,
@@ -35,10 +36,9 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from cache.flights import Loaded
-from cache.interface import Cache
-from tests.ports import free_port
-from tests.redis_servers import (
+from cache.features.loads.flights import Loaded
+from tests.support.ports import free_port
+from tests.support.redis_servers import (
     IS_MISSING,
     WHY_MISSING,
     RedisServer,
@@ -671,7 +671,7 @@ async def test_a_load_that_is_given_up_is_taken_over_at_once(
 async def test_a_cache_that_closes_during_a_load_releases_the_lease(
     two: tuple[RedisCache[Any], RedisCache[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cache.adapters.loads.LEASE_MS", 600_000)
+    monkeypatch.setattr("cache.backends.redis.loads.LEASE_MS", 600_000)
     (one, other), slow = two, Slow("never")
     first = asyncio.ensure_future(one.get_or_set("k", slow))
     await slow.started.wait()
@@ -703,7 +703,7 @@ async def test_a_load_that_is_cancelled_around_its_factory_releases_the_lease(
             await asyncio.Event().wait()
 
     monkeypatch.setattr(Attempt, step, leave_after_step)
-    monkeypatch.setattr("cache.adapters.loads.LEASE_MS", 600_000)
+    monkeypatch.setattr("cache.backends.redis.loads.LEASE_MS", 600_000)
     first = asyncio.ensure_future(cache.get_or_set(step, turns))
     await asyncio.wait([first])
 
@@ -994,7 +994,7 @@ def test_the_buckets_lie_evenly() -> None:
 async def test_a_cycle_of_loads_between_two_users_of_redis_raises(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cache.adapters.loads.RENEW_SECONDS", 0.01)
+    monkeypatch.setattr("cache.backends.redis.loads.RENEW_SECONDS", 0.01)
     url, both = request.getfixturevalue("redis_servers").single().url, asyncio.Barrier(2)
 
     async def call(own: str, other: str) -> object:

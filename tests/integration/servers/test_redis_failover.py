@@ -20,9 +20,16 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from tests.contract.blocking import Awaited
-from tests.ports import free_port
-from tests.redis_servers import IS_MISSING, WHY_MISSING, RedisServer, Sentinel, cluster_url, join
+from tests.support.ports import free_port
+from tests.support.redis_servers import (
+    IS_MISSING,
+    WHY_MISSING,
+    RedisServer,
+    Sentinel,
+    cluster_url,
+    join,
+)
+from tests.unit.contract.blocking import Awaited
 
 pytestmark = [
     pytest.mark.slow,
@@ -264,7 +271,7 @@ def names(sentinel, server):
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, None])
 async def test_the_primary_that_a_sentinel_promotes_is_found(watched, stack, monkeypatch, fault):
     """In a planned failover, the old primary shows no sign: it takes writes for some more seconds."""
-    monkeypatch.setattr("cache.adapters.owners.CHECK_INTERVAL", 600 if fault else 0)
+    monkeypatch.setattr("cache.backends.redis.owners.CHECK_INTERVAL", 600 if fault else 0)
     primary, replica, sentinel = watched
     url = f"redis+sentinel://127.0.0.1:{free_port()},127.0.0.1:{sentinel.port}/main/2"
     shops = [await opener(stack, kind)(url, operation_timeout=2) for kind in ("async", "blocking")]
@@ -288,7 +295,7 @@ async def test_the_primary_that_a_sentinel_promotes_is_found(watched, stack, mon
 
 
 async def test_silent_sentinels_do_not_stop_the_cache(start, connect, monkeypatch):
-    monkeypatch.setattr("cache.adapters.owners.CHECK_INTERVAL", 0)
+    monkeypatch.setattr("cache.backends.redis.owners.CHECK_INTERVAL", 0)
     primary = start()
     first, second = (start(primary, kind=Sentinel) for _ in range(2))
     first.signal(signal.SIGSTOP)
@@ -382,8 +389,8 @@ async def test_a_server_without_room_for_a_client_is_overloaded(start, connect):
 
 
 async def test_a_blocking_load_renews_its_lease_and_close_releases_it(start, monkeypatch):
-    monkeypatch.setattr("cache.adapters.loads.RENEW_SECONDS", 0.01)
-    monkeypatch.setattr("cache.adapters.loads.LEASE_MS", 600_000)
+    monkeypatch.setattr("cache.backends.redis.loads.RENEW_SECONDS", 0.01)
+    monkeypatch.setattr("cache.backends.redis.loads.LEASE_MS", 600_000)
     server, may_end = start(), threading.Event()
     shop = cache.SyncCache.open(server.url)
     loading = asyncio.ensure_future(asyncio.to_thread(shop.get_or_set, "k", may_end.wait))

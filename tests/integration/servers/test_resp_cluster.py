@@ -11,8 +11,6 @@ from contextlib import suppress
 import pytest
 
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.resp.dispatch import Doubt, failure
-from cache.cluster.resp.replies import CommandError, ErrorReply
 from cache.errors import (
     BatchError,
     CacheError,
@@ -26,9 +24,11 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
+from cache.features.redis.replies import CommandError, ErrorReply
+from cache.ports.redis.dispatch import Doubt, failure
 from cache.testing import TestCluster, cluster_test
-from tests.integration.resp_client import RawClient, encode
-from tests.integration.waiting import eventually
+from tests.support.resp_client import RawClient, encode
+from tests.support.waiting import eventually
 
 
 def address_of(cluster: TestCluster, number: int) -> Address:

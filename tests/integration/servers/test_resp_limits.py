@@ -11,8 +11,8 @@ from cache.cluster.config import LimitsConfig
 from cache.cluster.ids import parse_address
 from cache.cluster.node import Node
 from cache.testing import TestCluster, cluster_test
-from tests.integration.resp_client import RawClient, encode
-from tests.integration.waiting import eventually
+from tests.support.resp_client import RawClient, encode
+from tests.support.waiting import eventually
 
 MIB = 1024 * 1024
 

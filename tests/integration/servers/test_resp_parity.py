@@ -9,10 +9,10 @@ from typing import Final
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.resp.parser import split_line
+from cache.ports.redis.parser import split_line
 from cache.testing import TestCluster, cluster_test
-from tests.integration.resp_client import RawClient, encode, redis_server
-from tests.integration.resp_script import DIFFERENT, sections
+from tests.support.resp_client import RawClient, encode, redis_server
+from tests.support.resp_script import DIFFERENT, sections
 
 PASSWORD: Final = "correct horse"
 

@@ -16,11 +16,11 @@ from cache import open as open_cache
 from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.opened import ClusterCache
-from cache.codec import encode_key
 from cache.errors import OperationTimeoutError, UnavailableError
+from cache.values.codec import encode_key
 from tests.integration.hosts.members import end_members
-from tests.integration.waiting import eventually
-from tests.ports import host_address
+from tests.support.ports import host_address
+from tests.support.waiting import eventually
 
 HOT = "hot\x1b[2J" + "x" * 200
 

@@ -18,8 +18,8 @@ from cache.cluster import (
 )
 from cache.errors import ClosedError, ConfigError
 from cache.testing import TestCluster, cluster_test
-from tests.integration.inside import node_of, run_on, until_without
-from tests.integration.listening import Listener, listen
+from tests.support.inside import node_of, run_on, until_without
+from tests.support.listening import Listener, listen
 
 
 def events(node: Node) -> Any:

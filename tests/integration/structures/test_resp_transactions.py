@@ -9,17 +9,17 @@ from unittest.mock import patch
 import hiredis
 import pytest
 
-from cache.adapters.info import parse_info
+from cache.backends.redis.info import parse_info
 from cache.cluster import LimitsConfig, NearCache, StoreConfig
-from cache.cluster.resp.client import Client
-from cache.cluster.resp.commands.transactions import KEYS_MAX
-from cache.cluster.resp.dispatch import Doubt, execute, failure
-from cache.cluster.resp.operations import RunCommands
-from cache.cluster.resp.replies import CommandError, ErrorReply, encode
-from cache.cluster.resp.server import RespServer
 from cache.errors import CacheError
+from cache.features.redis.operations import RunCommands
+from cache.features.redis.replies import CommandError, ErrorReply, encode
+from cache.ports.redis.client import Client
+from cache.ports.redis.commands.transactions import KEYS_MAX
+from cache.ports.redis.dispatch import Doubt, execute, failure
+from cache.ports.redis.server import RespServer
 from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
-from tests.integration.inside import forbid_tunnels, node_of, run_on
+from tests.support.inside import forbid_tunnels, node_of, run_on
 
 OK = b"OK"
 HIT = "EVAL return(redis.call('incr',KEYS[1])) 1 {t}hits"

@@ -10,7 +10,7 @@ import cache
 from cache.cluster.config import ClusterConfig, ConsistentConfig, RaftConfig
 from cache.cluster.opened import ClusterCache
 from cache.errors import ConfigError
-from tests.unit.test_cli_node import parsed
+from tests.unit.cli.test_node import parsed
 
 
 @pytest.mark.parametrize(

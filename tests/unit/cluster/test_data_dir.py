@@ -17,21 +17,21 @@ import pytest
 from cache.cluster.config import ClusterConfig
 from cache.cluster.data_dir import NAME, _write_once, kept_name
 from cache.cluster.node import Node
+from cache.cluster.storage import Identity, Put, SqliteStorage, records
+from cache.cluster.storage.base import FORMAT
+from cache.cluster.storage.sqlite import DATABASE
 from cache.errors import (
     CorruptStorageError,
     StorageFailedError,
     StorageInUseError,
     StorageMismatchError,
 )
-from cache.storage import Identity, Put, SqliteStorage, records
-from cache.storage.base import FORMAT
-from cache.storage.sqlite import DATABASE
 
 IDENTITY: Final = Identity("cluster", "node1")
 
 HOLDER: Final = """
 import asyncio, sys
-from cache.storage import Identity, SqliteStorage
+from cache.cluster.storage import Identity, SqliteStorage
 
 async def main():
     await SqliteStorage(sys.argv[1], Identity("cluster", "node1")).open()
@@ -137,7 +137,7 @@ def test_a_node_has_the_name_of_its_folder(tmp_path: Path) -> None:
 def test_without_a_folder_nothing_of_it_is_imported() -> None:
     program = (
         "import sys; from cache.cluster import ClusterConfig, Node; "
-        "Node(ClusterConfig.local()); print(*({'cache.storage'} & {*sys.modules}))"
+        "Node(ClusterConfig.local()); print(*({'cache.cluster.storage'} & {*sys.modules}))"
     )
 
     shown = subprocess.run(

@@ -12,12 +12,12 @@ from typing import Any, assert_type
 
 import pytest
 
+from cache.api import Cache
 from cache.cluster import ClusterConfig, DistributedMap
 from cache.cluster.ids import format_address
 from cache.cluster.opened import BOUND, ClusterCache
 from cache.cluster.system import system_environment
 from cache.errors import CacheError, ClosedError, WrongLoopError
-from cache.interface import Cache
 
 
 def make(**overrides: Any) -> ClusterCache[Any]:  # Any: fields, and values of every type

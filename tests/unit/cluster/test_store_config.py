@@ -9,7 +9,7 @@ import pytest
 
 from cache.cluster.config import ClusterConfig, MapStore, StoreConfig
 from cache.errors import ConfigError
-from cache.keys import Key
+from cache.values.keys import Key
 
 
 class Single(MapStore):

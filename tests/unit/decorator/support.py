@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
+from cache.api import Cache, CacheEntry
 from cache.decorator import CacheInfo, cached
 from cache.errors import UnavailableError
-from cache.flights import Loaded
-from cache.interface import Cache, CacheEntry
-from cache.keys import Key
+from cache.features.loads.flights import Loaded
 from cache.local import LocalCache, NullCache
-from tests.contract.conftest import ManualClock
+from cache.values.keys import Key
+from tests.unit.contract.conftest import ManualClock
 
 
 async def turns(count: int = 8) -> None:

@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 
 from cache import LocalCache, SyncCache
+from cache.api import CacheEntry
+from cache.backends.engines import LoopEngine
 from cache.decorator import BlockingCache, BlockingCached, cached
 from cache.decorator.blocking import REFRESH_THREADS
-from cache.durations import DEFAULT, Default, parse_ttl
-from cache.engines import LoopEngine
 from cache.errors import CacheError, ConfigError
-from cache.flights import Loaded
-from cache.interface import CacheEntry
-from cache.keys import Key, Ttl
-from cache.waits import Waits
-from tests.contract.conftest import ManualClock
+from cache.features.loads.flights import Loaded
+from cache.features.loads.waits import Waits
+from cache.values.durations import DEFAULT, Default, parse_ttl
+from cache.values.keys import Key, Ttl
 from tests.integration.host.workers import until
+from tests.unit.contract.conftest import ManualClock
 from tests.unit.decorator.support import UNAVAILABLE, counts
 
 WAIT = 10.0

@@ -13,10 +13,10 @@ import pytest
 
 from cache.decorator import cached, pools
 from cache.errors import CacheError, CodecError, ConfigError
-from cache.flights import Loaded
+from cache.features.loads.flights import Loaded
+from cache.features.loads.waits import Waits
 from cache.local import LocalCache
-from cache.threads import THREADS_MAX
-from cache.waits import Waits
+from cache.runtime.threads import THREADS_MAX
 from tests.unit.decorator.support import World, counts, reading, turns, world
 
 MINUTE = 60.0

@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from cache import SyncCache
+from cache.api import Cache
 from cache.decorator import cached
 from cache.decorator.options import CachedOptions
 from cache.decorator.tasks import BackgroundTasks
 from cache.errors import (
     ConfigError,
 )
-from cache.interface import Cache
 from cache.local import LocalCache, NullCache
-from tests.contract.conftest import ManualClock
+from tests.unit.contract.conftest import ManualClock
 from tests.unit.decorator.support import (
     World,
     reading,

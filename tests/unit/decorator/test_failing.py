@@ -17,9 +17,9 @@ from cache.errors import (
     OperationTimeoutError,
     UnavailableError,
 )
-from cache.keys import TAGS_MAX
 from cache.local import LocalCache, NullCache
 from cache.testing.sim import run_simulation
+from cache.values.keys import TAGS_MAX
 from tests.unit.decorator.support import (
     UNAVAILABLE,
     World,

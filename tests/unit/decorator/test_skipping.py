@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from cache import SyncCache
-from cache.clock import FrozenClock
+from cache.runtime.clock import FrozenClock
 from tests.unit.decorator.support import UNAVAILABLE, FlakyCache, reading, turns, world
 
 

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from cache import LocalCache, cached
+from cache.api import CacheEntry
 from cache.decorator import policy
 from cache.decorator.options import check_options
 from cache.decorator.policy import Freshness, Policy
 from cache.errors import ConfigError
-from cache.interface import CacheEntry
 from cache.testing.sim import run_simulation
 from tests.unit.decorator.support import UNAVAILABLE, World, counts, reading, turns, world
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, assert_type
 
 from cache.decorator import BlockingCached, Cached, CacheInfo, cached
-from cache.flights import Loaded
-from cache.keys import Key
+from cache.features.loads.flights import Loaded
 from cache.local import LocalCache
 from cache.sync import SyncCache
+from cache.values.keys import Key
 from tests.unit.decorator.test_blocking import FakeCache
 
 CACHE: LocalCache[Any] = LocalCache()  # Any: one cache, functions of several types

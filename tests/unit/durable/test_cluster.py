@@ -15,7 +15,7 @@ from cache.durable import App, AppConfig, Entity, call_id, signal, token
 from cache.durable.data.requests import Cancel
 from cache.durable.databases.raft import messages
 from cache.errors import IndeterminateError, NoQuorumError, OverloadedError, RemoteProtocolError
-from tests.simulations.work import run_seed
+from tests.support.simulations.work import run_seed
 from tests.unit.durable.clusters import simulate_cluster
 from tests.unit.durable.worlds import wait
 

@@ -10,7 +10,7 @@ import pytest
 
 from cache.durable import App, AppConfig, Entity, call_id, signal, sleep, token
 from cache.errors import IndeterminateError, StorageFullError, UnavailableError
-from tests.simulations.work import run_seed
+from tests.support.simulations.work import run_seed
 from tests.unit.durable.hosts import simulate_host
 from tests.unit.durable.worlds import wait
 

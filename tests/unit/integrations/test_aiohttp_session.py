@@ -1,4 +1,4 @@
-"""The storage for aiohttp-session. `tests/others` runs that project's own suite."""
+"""The storage for aiohttp-session. `tests/integration/others` runs that project's own suite."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from aiohttp.test_utils import make_mocked_request
 from aiohttp_session import Session
 
 from cache import LocalCache
-from cache.clock import FrozenClock
 from cache.integrations.aiohttp_session import Storage
+from cache.runtime.clock import FrozenClock
 
 
 async def test_the_id_of_an_ended_session_is_not_used_again() -> None:

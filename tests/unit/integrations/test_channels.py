@@ -1,4 +1,4 @@
-"""The layer for Channels. `tests/others` runs the suite of channels_redis."""
+"""The layer for Channels. `tests/integration/others` runs the suite of channels_redis."""
 
 import asyncio
 from contextlib import suppress

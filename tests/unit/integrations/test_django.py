@@ -1,4 +1,4 @@
-"""Django's backend in async code. `tests/others` runs Django's own suite."""
+"""Django's backend in async code. `tests/integration/others` runs Django's own suite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The storage under each strategy of the installed release of limits. `tests/others` runs its own suite."""
+"""The storage under each strategy of the installed release of limits."""
 
 import limits
 import pytest

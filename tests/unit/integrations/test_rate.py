@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from cache import ConfigError, LocalCache, SyncCache, ValueType
+from cache.features.sliding_window import SLOT_COUNT, Hits, Verdict, slide
 from cache.integrations.rate import Limiter, SyncLimiter
-from cache.sliding_window import SLOT_COUNT, Hits, Verdict, slide
 from cache.testing import TestCluster, run_cluster
-from tests.contract.conftest import ManualClock
+from tests.unit.contract.conftest import ManualClock
 from tests.unit.test_sync import URLS, together
 
 

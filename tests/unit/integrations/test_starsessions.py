@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cache import LocalCache
-from cache.clock import FrozenClock
 from cache.integrations.starsessions import Store
+from cache.runtime.clock import FrozenClock
 
 
 async def test_a_logout_removes_the_session() -> None:

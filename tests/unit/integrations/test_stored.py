@@ -1,4 +1,4 @@
-"""Keys and pickles in the blocking backends. `tests/others` runs the suites of their frameworks."""
+"""Keys and pickles in the blocking backends. `tests/integration/others` runs their frameworks' suites."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ import pytest
 
 from cache.cluster.placement.table import NONCE_BITS, Healing, Row, Seat, Table
 from cache.testing.history import Outcome
-from tests.simulations.campaign.maps.callers import Call
-from tests.simulations.campaign.maps.checkers import Excuses, check_calls
+from tests.support.simulations.campaign.maps.callers import Call
+from tests.support.simulations.campaign.maps.checkers import Excuses, check_calls
 
 
 def table(version, members, *bases, born=1, healing=()):

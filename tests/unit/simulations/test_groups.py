@@ -7,11 +7,11 @@ import math
 import pytest
 
 from cache.testing.history import Outcome
-from tests.simulations.campaign.groups.history import History, Span
-from tests.simulations.campaign.groups.locks import Hold, LockCallers
-from tests.simulations.campaign.groups.logs import Replica, can_go_on, is_lost
-from tests.simulations.campaign.groups.schedule import draw_groups
-from tests.simulations.campaign.schedule import parse
+from tests.support.simulations.campaign.groups.history import History, Span
+from tests.support.simulations.campaign.groups.locks import Hold, LockCallers
+from tests.support.simulations.campaign.groups.logs import Replica, can_go_on, is_lost
+from tests.support.simulations.campaign.groups.schedule import draw_groups
+from tests.support.simulations.campaign.schedule import parse
 
 ABC = ("a/1", "b/1", "c/1")
 

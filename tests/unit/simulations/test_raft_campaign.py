@@ -11,10 +11,10 @@ import pytest
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.messages import LogEntry
 from cache.cluster.raft.status import bootstrap
-from tests.simulations.campaign.run import main, run_seed
-from tests.simulations.raft.checks import Checks, Violation
-from tests.simulations.raft.nemesis import FAULTS, NOISES, Nemesis
-from tests.simulations.raft.world import Links, World
+from tests.support.simulations.campaign.run import main, run_seed
+from tests.support.simulations.raft.checks import Checks, Violation
+from tests.support.simulations.raft.nemesis import FAULTS, NOISES, Nemesis
+from tests.support.simulations.raft.world import Links, World
 
 
 @pytest.mark.slow
@@ -44,7 +44,7 @@ def test_a_failing_seed_is_replayed_from_its_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The replay fails at the same instant, after the same number of steps."""
-    monkeypatch.setattr("tests.simulations.campaign.raft.STEPS_MAX", 0)
+    monkeypatch.setattr("tests.support.simulations.campaign.raft.STEPS_MAX", 0)
     assert 1 == main(["--load", "raft", "--first", "4", "--seeds", "1", "--out", str(tmp_path)])
     failure, _, command = capsys.readouterr().err.partition("replay: ")
 

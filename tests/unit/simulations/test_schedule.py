@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulations.campaign.maps.callers import WORKS
-from tests.simulations.campaign.maps.schedule import KINDS, draw_maps
-from tests.simulations.campaign.schedule import Fault, Schedule, parse
+from tests.support.simulations.campaign.maps.callers import WORKS
+from tests.support.simulations.campaign.maps.schedule import KINDS, draw_maps
+from tests.support.simulations.campaign.schedule import Fault, Schedule, parse
 
 
 def test_a_drawn_schedule_survives_being_written_and_read() -> None:

@@ -15,8 +15,8 @@ from cache.cluster.raft.messages import GroupId
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.raft.stored import LATEST, StoredLogs
+from cache.cluster.storage import Delete, Put, Storage
 from cache.errors import CorruptStorageError, StorageFailedError, StorageFullError
-from cache.storage import Delete, Put, Storage
 from cache.testing.cluster import TestCluster
 from cache.testing.running import cluster_test, run_cluster
 from cache.testing.worlds.processes import ProcessesWorld

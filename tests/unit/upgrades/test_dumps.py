@@ -17,8 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from cache.clock import SystemClock
-from cache.codec import decode_key, decode_value, encode_key, encode_value
+from cache.runtime.clock import SystemClock
 from cache.upgrades.dumps import (
     StoredEntry,
     StoredIndexes,
@@ -30,8 +29,9 @@ from cache.upgrades.dumps import (
     read_dumps,
     records,
 )
-from tests.releases.application import CENTURY, NUMBER_COUNT, VALUES
-from tests.releases.fixtures import FIRST_LINE, framed, records_of, set_age, unpack
+from cache.values.codec import decode_key, decode_value, encode_key, encode_value
+from tests.integration.releases.application import CENTURY, NUMBER_COUNT, VALUES
+from tests.integration.releases.fixtures import FIRST_LINE, framed, records_of, set_age, unpack
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cache.upgrades.dumps import find_dumps, folders, running_workers
-from tests.releases.fixtures import FIRST_LINE, network_namespace, unpack
+from tests.integration.releases.fixtures import FIRST_LINE, network_namespace, unpack
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
 

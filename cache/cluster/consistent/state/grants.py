@@ -39,7 +39,7 @@ from cache.cluster.consistent.state.commands import (
     StructureKind,
     Withdraw,
 )
-from cache.durations import LEASE_MAX, LEASE_MIN
+from cache.values.durations import LEASE_MAX, LEASE_MIN
 
 Holder = tuple[int, int]
 """Session and owner."""

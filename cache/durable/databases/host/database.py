@@ -19,7 +19,6 @@ from typing import Any, Final
 import apsw
 import msgspec
 
-from cache.clock import Clock
 from cache.durable.data.operation import Operation
 from cache.durable.databases.base import Database
 from cache.durable.databases.host.file import FILE, Handle, damaged, storage_error
@@ -27,9 +26,10 @@ from cache.durable.databases.host.mark import Mark, count_flush
 from cache.durable.databases.host.presence import Presence
 from cache.durable.databases.sqlite import check_format, transact
 from cache.errors import StorageError, StorageFailedError, UnavailableError
-from cache.folders import sync_data, sync_folder
-from cache.retries import Backoff
-from cache.threads import in_thread, thread_pool
+from cache.runtime.clock import Clock
+from cache.runtime.folders import sync_data, sync_folder
+from cache.runtime.retries import Backoff
+from cache.runtime.threads import in_thread, thread_pool
 
 # Any: the results of operations of all kinds.
 

@@ -25,9 +25,9 @@ from cache.errors import (
     StorageFullError,
     WrongLoopError,
 )
-from cache.folders import sync_folder
-from cache.forks import watch
-from cache.threads import singleton
+from cache.runtime.folders import sync_folder
+from cache.runtime.forks import watch
+from cache.runtime.threads import singleton
 
 FILE: Final = "jobs.sqlite"
 

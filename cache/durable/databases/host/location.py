@@ -13,7 +13,6 @@ from typing import BinaryIO, Self
 
 import apsw
 
-from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.siblings import Siblings
 from cache.durable.config import AppConfig
@@ -23,13 +22,14 @@ from cache.durable.databases.host.file import FILE, Handle, create_file, damaged
 from cache.durable.databases.host.mark import MARK
 from cache.durable.databases.host.salvage import salvage_file
 from cache.errors import ConfigError, UnavailableError
-from cache.file_locks import lock_file
-from cache.folders import sync_folder
-from cache.forks import watch
-from cache.logs import GuardedLogger
+from cache.runtime.clock import SystemClock
+from cache.runtime.file_locks import lock_file
+from cache.runtime.folders import sync_folder
+from cache.runtime.forks import watch
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.threads import in_thread
 from cache.store import machine
 from cache.store.private import make_private_folder, network_namespace, private_runtime_folder
-from cache.threads import in_thread
 from cache.upgrades.jobs.host import take_over
 from cache.upgrades.jobs.records import OnDamage, raise_damage
 

@@ -15,8 +15,8 @@ from typing import Final
 import apsw
 
 from cache.errors import ConfigError
-from cache.file_locks import lock_file
-from cache.forks import watch
+from cache.runtime.file_locks import lock_file
+from cache.runtime.forks import watch
 
 MARK: Final = "flushed"
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
-from cache.file_locks import lock_file
-from cache.forks import watch
+from cache.runtime.file_locks import lock_file
+from cache.runtime.forks import watch
 
 REST: Final = 0.005
 """Seconds for which a listener rests after a ring, so that a burst of submits is claimed together."""

@@ -20,7 +20,7 @@ from cache.durable.data.tables import Tables, row_of
 from cache.durable.databases.host.file import FILE, create_file
 from cache.durable.databases.host.mark import Mark
 from cache.durable.databases.sqlite import SqliteTransaction, check_format
-from cache.folders import sync_data, sync_folder
+from cache.runtime.folders import sync_data, sync_folder
 
 # Any: the values of columns, in this whole module.
 # ruff: noqa: S608  # Only the names of our tables and columns are formatted into statements.

@@ -26,8 +26,8 @@ from cache.errors import (
     StorageFailedError,
     StorageFullError,
 )
-from cache.forks import watch
-from cache.threads import DaemonThreads
+from cache.runtime.forks import watch
+from cache.runtime.threads import DaemonThreads
 
 Rows = list[tuple[Any, ...]]  # Any: the columns of a statement
 

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing
 from typing import Any
 
-from cache.clock import Clock
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.durable.data.operation import Operation
 from cache.durable.data.requests import Submit
@@ -20,7 +19,8 @@ from cache.durable.databases.postgres.leases import Leases
 from cache.durable.databases.postgres.session import Session, Target
 from cache.durable.databases.postgres.watch import Watch
 from cache.errors import ClosedError, UnavailableError
-from cache.threads import in_thread
+from cache.runtime.clock import Clock
+from cache.runtime.threads import in_thread
 
 # Any: the results of operations of all kinds.
 

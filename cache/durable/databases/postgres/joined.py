@@ -13,7 +13,7 @@ from cache.durable.data.tables import Tables
 from cache.durable.databases.postgres.connection import Rows, numbered
 from cache.durable.databases.postgres.layout import NOW, Layout
 from cache.errors import ConfigError
-from cache.threads import in_thread
+from cache.runtime.threads import in_thread
 
 # Any: the rows of the application's cursors, and the values of columns.
 

@@ -13,7 +13,6 @@ from typing import Final
 
 import psycopg
 
-from cache.clock import SystemClock
 from cache.cluster.discovery.etcd import EtcdPeers
 from cache.durable.config import AppConfig
 from cache.durable.databases.base import Database, Location
@@ -24,7 +23,8 @@ from cache.durable.databases.postgres.leases import read_folder
 from cache.durable.databases.postgres.session import Target
 from cache.durable.databases.postgres.watch import require_keeper
 from cache.errors import ConfigError
-from cache.threads import DaemonThreads, in_thread
+from cache.runtime.clock import SystemClock
+from cache.runtime.threads import DaemonThreads, in_thread
 
 STALLS_PER_TIMEOUT: Final = 4
 """A process may be silent inside a transaction for this part of `operation_timeout`, so others succeed."""

@@ -14,12 +14,12 @@ from typing import Final
 
 import psycopg
 
-from cache.asyncio_cleanup import mark_retrieved, shielded, time_limit
 from cache.durable.databases.postgres.connection import Connection, Rows
 from cache.durable.databases.postgres.layout import Layout
 from cache.durable.databases.postgres.session import Session, Target, rejection
 from cache.errors import CacheError, ClosedError, ConfigError
-from cache.threads import in_thread, thread_pool
+from cache.runtime.asyncio_cleanup import mark_retrieved, shielded, time_limit
+from cache.runtime.threads import in_thread, thread_pool
 
 CHECK_INTERVAL: Final = 2.0
 """Seconds between two checks that the server still answers."""

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from cache.cluster.scope import Scope
 from cache.cluster.work_link import WorkLink
 from cache.durable.app import App
 from cache.durable.board import Board
 from cache.durable.databases.raft.location import OnCluster
 from cache.errors import ClosedError
+from cache.runtime.scope import Scope
 
 # Any: JSON values.
 

@@ -12,7 +12,6 @@ from cache.cluster.consistent.caller import GroupCaller
 from cache.cluster.ids import Address
 from cache.cluster.relay.link import MemberLink
 from cache.cluster.relay.messages import Attend
-from cache.cluster.scope import Scope
 from cache.cluster.work_link import WorkLink
 from cache.durable.data.operation import Operation
 from cache.durable.databases.base import Database
@@ -29,7 +28,8 @@ from cache.durable.databases.raft.messages import (
 )
 from cache.durable.errors import TooLargeError
 from cache.errors import CacheError, IndeterminateError, NoQuorumError
-from cache.retries import BACKGROUND
+from cache.runtime.retries import BACKGROUND
+from cache.runtime.scope import Scope
 
 # Any: the results of operations of all kinds.
 

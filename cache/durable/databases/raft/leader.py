@@ -13,7 +13,6 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.environment import Environment
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import CallDatabase
-from cache.cluster.scope import Scope
 from cache.durable.databases.raft import messages
 from cache.durable.databases.raft.messages import (
     PIECE_BYTES,
@@ -28,6 +27,7 @@ from cache.durable.databases.raft.messages import (
 from cache.durable.databases.raft.trial import Batch
 from cache.durable.databases.raft.writer import Writer
 from cache.errors import ClosedError, OverloadedError, RemoteProtocolError
+from cache.runtime.scope import Scope
 
 CALLERS_MAX: Final = 10_000
 """Tickets and pulses that are remembered. A forgotten caller needs one more round trip."""

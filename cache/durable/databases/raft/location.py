@@ -22,7 +22,7 @@ from cache.durable.databases.base import Database, Location
 from cache.durable.databases.host.location import OnHost
 from cache.durable.databases.raft.database import RaftDatabase
 from cache.errors import ConfigError, require
-from cache.retries import FOREGROUND
+from cache.runtime.retries import FOREGROUND
 
 # Any: a cache only lends its node.
 

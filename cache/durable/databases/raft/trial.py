@@ -15,7 +15,7 @@ from cache.durable.data.operation import Operation, apply_all
 from cache.durable.data.schema import SCHEMA
 from cache.durable.databases.sqlite import SqliteTransaction
 from cache.errors import CodecError, OverloadedError, StorageError, UnavailableError
-from cache.logs import GuardedLogger
+from cache.runtime.logs import GuardedLogger
 
 # Any: the results of operations of all kinds.
 

@@ -19,7 +19,6 @@ from cache.cluster.raft.files import DISK_ERRORS, File, in_memory
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import Kind, Rows, encode
 from cache.cluster.raft.sessions import Effect
-from cache.cluster.scope import Scope
 from cache.durable.data.schema import FORMAT
 from cache.durable.databases.raft.messages import PIECE_BYTES
 from cache.durable.databases.raft.trial import Batch, empty_image, read_apart, try_batches
@@ -34,8 +33,9 @@ from cache.errors import (
     StorageError,
     StorageMismatchError,
 )
-from cache.logs import GuardedLogger
-from cache.threads import in_thread
+from cache.runtime.logs import GuardedLogger
+from cache.runtime.scope import Scope
+from cache.runtime.threads import in_thread
 
 # Any: the results of operations of all kinds.
 

@@ -10,14 +10,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from cache.clock import SystemClock
 from cache.cluster import Node
 from cache.cluster.client.client import ClusterClient, member_at
 from cache.cluster.client.member import RemoteMember, unpack
 from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.scope import Scope
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.wire.registry import Reply
@@ -30,7 +28,9 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
-from cache.metrics import Metrics
+from cache.runtime.clock import SystemClock
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 SECRET = "a shared secret"
 

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final, Protocol
 
-from cache.clock import Clock
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.group import Group
@@ -24,7 +23,6 @@ from cache.cluster.raft.outputs import Persist, Role
 from cache.cluster.raft.service import ReplicaRunner
 from cache.cluster.raft.sessions import Applied, AppliedState, Effect
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -34,8 +32,10 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
+from cache.runtime.clock import Clock
+from cache.runtime.scope import Scope
 from cache.testing.sim import World, run_simulation
-from tests.simulations.raft.parts import Disk
+from tests.support.simulations.raft.parts import Disk
 
 GROUP: Final = GroupId("g")
 NAMES: Final = ("a", "b", "c")

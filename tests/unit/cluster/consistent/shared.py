@@ -13,13 +13,13 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from cache.clock import Clock
 from cache.cluster.consistent import host_replica
 from cache.cluster.consistent.host_file import BusyError
 from cache.cluster.consistent.host_group import HostGroup
 from cache.cluster.consistent.host_replica import HostReplica
-from cache.cluster.scope import Scope
 from cache.errors import OperationTimeoutError, UnavailableError
+from cache.runtime.clock import Clock
+from cache.runtime.scope import Scope
 from cache.store.machine import default_parent
 from tests.unit.cluster.consistent.groups import pause
 

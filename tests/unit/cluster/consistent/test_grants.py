@@ -26,7 +26,7 @@ from cache.cluster.consistent.state.commands import (
     Withdraw,
     encode,
 )
-from cache.durations import LEASE_MAX
+from cache.values.durations import LEASE_MAX
 from tests.unit.cluster.consistent.scene import LOCK, Scene
 
 SEMAPHORE = StructureKind.SEMAPHORE

@@ -16,14 +16,12 @@ from unittest.mock import patch
 import apsw
 import pytest
 
-from cache.clock import Clock
 from cache.cluster import Node
 from cache.cluster.consistent import host_file, host_replica
 from cache.cluster.consistent.consistent import Consistent
 from cache.cluster.consistent.host_group import HostGroup
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.consistent.session_files import SessionFiles
-from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ConfigError,
@@ -32,6 +30,8 @@ from cache.errors import (
     RejectedError,
     UnavailableError,
 )
+from cache.runtime.clock import Clock
+from cache.runtime.scope import Scope
 from cache.store.machine import default_parent
 from cache.testing.sim import World, run_simulation
 from tests.unit.cluster.consistent.groups import pause

@@ -17,7 +17,6 @@ from cache.cluster.consistent.state.commands import (
     decode_response,
     encode,
 )
-from cache.cluster.scope import Scope
 from cache.errors import (
     ConfigError,
     LockLostError,
@@ -27,6 +26,7 @@ from cache.errors import (
     SessionLostError,
 )
 from cache.features.locks import LockToken
+from cache.runtime.scope import Scope
 from tests.unit.cluster.consistent.groups import Client, Ground, consistent, pause, play
 
 pytestmark = pytest.mark.usefixtures("ground")

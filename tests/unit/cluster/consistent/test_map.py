@@ -11,9 +11,9 @@ import pytest
 from cache.cluster.consistent.access import error_of
 from cache.cluster.consistent.map import Versioned
 from cache.cluster.consistent.state.commands import BATCH_BYTES_MAX, BATCH_MAX, Code, CommandFailure
-from cache.durations import WAIT_MAX, Wait, seconds_of
 from cache.errors import CacheError, CodecError, ConfigError, NoQuorumError, WrongTypeError
-from cache.serializers import SignedPickle
+from cache.values.durations import WAIT_MAX, Wait, seconds_of
+from cache.values.serializers import SignedPickle
 from tests.unit.cluster.consistent.groups import Ground, Replicas, consistent, play
 
 pytestmark = pytest.mark.usefixtures("ground")

@@ -10,7 +10,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.base import Presence
 from cache.cluster.discovery.finder import PEERS_MAX, Finder, StaticPeers
 from cache.cluster.ids import Address
-from cache.metrics import Metrics
+from cache.runtime.metrics import Metrics
 
 A, B, C = (Address(f"127.0.0.1:{port}") for port in (7001, 7002, 7003))
 

@@ -23,7 +23,7 @@ from cache.cluster.discovery.hosts import (
 )
 from cache.cluster.ids import Address
 from cache.errors import ConfigError
-from tests.fake_dns import fake_dns
+from tests.support.fake_dns import fake_dns
 
 A, B, C = (Address(f"10.0.0.{number}:7400") for number in (1, 2, 3))
 LOOPBACK = "127.0.0.1"

@@ -10,17 +10,17 @@ from typing import Any, NoReturn
 
 import pytest
 
-from cache.clock import SystemClock
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import CompareMembers, PushPull
 from cache.cluster.membership.outputs import Exchanged, LoopStalled, Noted
 from cache.cluster.membership.service import EXCHANGES_MAX, MembershipService
-from cache.cluster.scope import Scope
 from cache.cluster.wire.packets import Ack, Packet, PacketCodec, Ping
 from cache.errors import CacheError, OperationTimeoutError, OverloadedError, UnavailableError
-from cache.metrics import Metrics
+from cache.runtime.clock import SystemClock
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 from tests.unit.cluster.membership.support import DEAD, LEFT, SUSPECT, a_member
 
 A, B, C, D, E = (a_member(name) for name in "abcde")

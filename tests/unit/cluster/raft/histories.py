@@ -7,7 +7,7 @@ from typing import Final
 
 from cache.cluster.raft.messages import Kind, LogEntry, Members, Snapshot
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
-from tests.simulations.raft.parts import Disk
+from tests.support.simulations.raft.parts import Disk
 
 STEPS: Final = ("vote", "append", "conflict", "compact", "restore", "restore and append")
 

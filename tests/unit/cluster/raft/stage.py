@@ -31,7 +31,7 @@ One instruction a line, `#` begins a comment. Names of replicas are words, reque
     expect sent Vote a>b 1            so many such messages are on their way
 
 A FILTER is any of: a message's name, `a>b`, `a>`, `>b`; all that are given have to match. The general checks
-of `tests.simulations.raft.checks` hold after every line.
+of `tests.support.simulations.raft.checks` hold after every line.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ from cache.cluster.raft.outputs import (
 )
 from cache.cluster.raft.sessions import AppliedState
 from cache.cluster.raft.status import bootstrap
-from tests.simulations.raft.checks import Checks
-from tests.simulations.raft.parts import Disk, Registers
+from tests.support.simulations.raft.checks import Checks
+from tests.support.simulations.raft.parts import Disk, Registers
 
 GROUP = GroupId("g")
 TURNS_MAX = 10_000

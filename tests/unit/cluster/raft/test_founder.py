@@ -8,7 +8,6 @@ from typing import Any, cast
 
 import pytest
 
-from cache.clock import FrozenClock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.ids import Address, MemberId
@@ -26,8 +25,9 @@ from cache.cluster.raft.messages import (
     ReplicaId,
     ReserveMember,
 )
-from cache.cluster.scope import Scope
-from cache.metrics import Metrics
+from cache.runtime.clock import FrozenClock
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 MEMBERS = [Member(id=MemberId(f"m{n}#1"), address=Address(f"127.0.0.1:{n + 1}")) for n in range(3)]
 

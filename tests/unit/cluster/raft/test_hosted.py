@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from cache.clock import SystemClock
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.raft.hosted_group import HostContext, HostedGroup
 from cache.cluster.raft.messages import GroupId, ReplicaId
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.scope import Scope
+from cache.runtime.clock import SystemClock
+from cache.runtime.scope import Scope
 
 OLD, NEW = ReplicaId("a/1"), ReplicaId("b/1")
 

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from cache.cluster.raft.log import Log
 from cache.cluster.raft.messages import LogEntry, Snapshot
 from cache.cluster.raft.outputs import Persist, Persisted
-from tests.simulations.raft.parts import Disk
+from tests.support.simulations.raft.parts import Disk
 
 
 def entries(*terms: int, after: int = 0) -> tuple[LogEntry, ...]:

@@ -9,7 +9,6 @@ from unittest.mock import patch
 
 import pytest
 
-from cache.clock import Clock
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.messages import (
     AnyMessage,
@@ -20,7 +19,6 @@ from cache.cluster.raft.outputs import Persist, Persisted, Role, RoleChanged
 from cache.cluster.raft.service import ReplicaRunner
 from cache.cluster.raft.sessions import AppliedState, Effect
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.scope import Scope
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -30,8 +28,10 @@ from cache.errors import (
     OperationTimeoutError,
     RejectedError,
 )
+from cache.runtime.clock import Clock
+from cache.runtime.scope import Scope
 from cache.testing.sim import World, run_simulation
-from tests.simulations.raft.parts import Disk, Registers
+from tests.support.simulations.raft.parts import Disk, Registers
 
 NAMES = ("a", "b", "c")
 GROUP = GroupId("g")

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from cache.cluster.raft import sessions
 from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import LIFETIME_MAX, AppliedState, Effect
-from tests.simulations.raft.parts import Registers
+from tests.support.simulations.raft.parts import Registers
 
 
 class Scene:

@@ -20,20 +20,28 @@ from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, Snapsh
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.raft.stored import NAMESPACE, StoredLog, StoredLogs
+from cache.cluster.storage import (
+    Append,
+    Identity,
+    MemoryStorage,
+    Put,
+    SqliteStorage,
+    Storage,
+    records,
+)
+from cache.cluster.storage import Entry as Kept
+from cache.cluster.storage.memory import SortedRecords
+from cache.cluster.storage.records import Cut
 from cache.errors import (
     CorruptStorageError,
     OverloadedError,
     StorageFullError,
     StorageMismatchError,
 )
-from cache.storage import Append, Identity, MemoryStorage, Put, SqliteStorage, Storage, records
-from cache.storage import Entry as Kept
-from cache.storage.memory import SortedRecords
-from cache.storage.records import Cut
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.world import World, run_simulation
-from tests.simulations.campaign.run import run_seed
-from tests.simulations.raft.parts import Disk
+from tests.support.simulations.campaign.run import run_seed
+from tests.support.simulations.raft.parts import Disk
 from tests.unit.cluster.raft.histories import STEPS, History
 
 IDENTITY: Final = Identity("cluster", "m1")
@@ -107,7 +115,7 @@ class Recorder(Disk):
 @pytest.mark.slow
 def test_what_real_replicas_write_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every write of a few campaigns, with elections, conflicts, snapshots and restarts."""
-    monkeypatch.setattr("tests.simulations.raft.world.Disk", Recorder)
+    monkeypatch.setattr("tests.support.simulations.raft.world.Disk", Recorder)
     monkeypatch.setattr(Recorder, "made", [])
     for seed in range(4):
         run_seed("raft", seed)

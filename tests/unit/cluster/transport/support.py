@@ -8,11 +8,9 @@ from functools import partial
 from random import Random
 from typing import Any, Self
 
-from cache.clock import SystemClock
 from cache.cluster.calls.messages import Read, Run
 from cache.cluster.config import ClusterConfig, LimitsConfig, TlsConfig
 from cache.cluster.ids import Address, MemberId, parse_address
-from cache.cluster.scope import Scope
 from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, derive_key, new_hello
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.transport.seals import Sealer
@@ -20,7 +18,9 @@ from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.transport.tls import TlsContexts
 from cache.cluster.wire import frames
 from cache.cluster.wire.frames import FrameParser, encode_frame
-from cache.metrics import Metrics
+from cache.runtime.clock import SystemClock
+from cache.runtime.metrics import Metrics
+from cache.runtime.scope import Scope
 
 LOOPBACK = Address("127.0.0.1:0")
 

@@ -11,7 +11,7 @@ import pytest
 from cache.cluster.ids import Address
 from cache.cluster.transport import names
 from cache.cluster.transport.names import Answer, Resolver
-from tests.fake_dns import fake_dns
+from tests.support.fake_dns import fake_dns
 
 WEB = Address("web.test:1")
 HOSTS = ["127.0.0.1", "127.0.0.2"]

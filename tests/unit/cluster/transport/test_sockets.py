@@ -14,8 +14,8 @@ import pytest
 
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.sockets import SocketTransport, serve
-from tests.fake_dns import fake_dns
-from tests.ports import free_port
+from tests.support.fake_dns import fake_dns
+from tests.support.ports import free_port
 from tests.unit.cluster.transport.support import RawPeer, eventually
 
 

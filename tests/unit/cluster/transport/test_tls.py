@@ -18,7 +18,7 @@ from cache.cluster.config import LimitsConfig, TlsConfig
 from cache.cluster.ids import Address
 from cache.cluster.transport.sockets import SocketTransport
 from cache.errors import ConfigError, JoinRefusedError, UnavailableError
-from cache.metrics import Metrics
+from cache.runtime.metrics import Metrics
 from tests.unit.cluster.transport.support import (
     GET,
     Endpoints,

@@ -6,8 +6,8 @@ import pytest
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.node import Node
+from cache.cluster.storage import Identity, Put, Storage
 from cache.errors import StorageInUseError, StorageMismatchError
-from cache.storage import Identity, Put, Storage
 from cache.testing.sim.disk import SimStorage
 from cache.testing.sim.world import SimProcess, World, run_simulation
 

@@ -14,13 +14,13 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils.module_loading import autodiscover_modules
 
-from cache.background import IS_INSPECTED
 from cache.durable import App
 from cache.durable.supervisor.loading import configure, import_app
 from cache.durable.supervisor.messages import Settings, memory_size
 from cache.durable.supervisor.supervisor import default_processes, supervise
 from cache.errors import CacheError, ConfigError
 from cache.integrations import django_tasks
+from cache.runtime.background import IS_INSPECTED
 
 
 class Command(BaseCommand):

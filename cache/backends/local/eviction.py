@@ -1,0 +1,403 @@
+"""Eviction policies: S3-FIFO, LRU and W-TinyLFU. Pure.
+
+A policy knows neither values nor limits. The store reports what happens to each key, and requests victims
+until it is within its limits. Queue sizes are fractions of the current number of keys, so one policy serves
+limits in entries and in bytes. Every operation is O(1), amortised.
+
+Hits are the most frequent operation, so they do very little. S3-FIFO counts up to 3 of them in the entry, and
+further reads skip the policy. The other policies buffer hits and process them on the next write.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, Protocol, TypeVar
+
+from cache.values.keys import Key
+
+V = TypeVar("V")
+
+Entry = tuple[V, float, int, int, bool]
+"""(value, expiry instant or `math.inf`, weight in bytes, uses, whether the key is in the main queue).
+
+The last two fields belong to the policy. CPython's garbage collector does not track a tuple of atoms.
+"""
+
+Entries = dict[Key, Entry[Any]]
+"""Entries by key. Policies never inspect the values."""
+
+USES_MAX: Final = 3
+"""Maximum use count of an entry. Policies that do not count leave it at 0."""
+SHARE_MIN: Final = 0.01
+SHARE_MAX: Final = 0.9
+"""Bounds of the small queue's share of all keys."""
+SHARE_GROWTH: Final = 80
+"""Keys by which the small queue may grow when one of its keys is promoted; less under 1,000 keys."""
+SHARE_DECAY: Final = 0.75
+"""Promotions per eviction at which a small queue that holds all keys would keep its size."""
+GONE_MIN: Final = 64
+"""Number of queue slots of removed keys up to which no cleanup starts."""
+SIFT_STEP: Final = 8
+"""Slots of each queue that one removal examines during a cleanup."""
+RECENT_MAX: Final = 4096
+"""Maximum hits buffered between two writes. Processing them takes approximately 1 ms."""
+
+
+class Policy(Protocol):
+    """An eviction policy: tracks the use of a store's keys and chooses victims."""
+
+    @property
+    def entries(self) -> Entries:
+        """The entries, which the store adds and removes. Always the same object."""
+        ...
+
+    def record(self, key: Key) -> None:
+        """Record a read or overwrite of `key`. Optional if its entry has `USES_MAX` uses."""
+        ...
+
+    def added(self, key: Key) -> None:
+        """Record a new key. Its entry has no uses and is not in the main queue."""
+        ...
+
+    def removed(self, key: Key) -> None:
+        """Record that `key` was deleted or has expired. The store removes its entry next."""
+        ...
+
+    def evict(self) -> Key:
+        """Choose a victim and stop tracking it. The store is not empty, and removes the entry next."""
+        ...
+
+    def clear(self) -> None:
+        """Remove all entries and reset the policy."""
+        ...
+
+
+class Lru:
+    """Evicts the least recently used key. `entries` is kept in order of use.
+
+    Hits are buffered until the next write. Beyond `RECENT_MAX`, the oldest hits are lost and do not affect
+    the order.
+    """
+
+    __slots__ = ("_recent", "entries", "record")
+
+    def __init__(self) -> None:
+        self.entries: OrderedDict[Key, Entry[Any]] = OrderedDict()  # Any: as in `Entries`
+        self._recent: deque[Key] = deque(maxlen=RECENT_MAX)  # Contains only present keys.
+        self.record: Callable[[Key], None] = self._recent.append
+
+    def _settle(self) -> None:
+        for key in self._recent:
+            self.entries.move_to_end(key)
+        self._recent.clear()
+
+    def added(self, key: Key) -> None:
+        """Apply the buffered hits, and make `key` the most recent."""
+        if self._recent:
+            self._settle()
+            self.entries.move_to_end(key)
+
+    def removed(self, key: Key) -> None:
+        """Apply the buffered hits, so that none refers to the removed key."""
+        self._settle()
+
+    def evict(self) -> Key:
+        """Return the least recently used key."""
+        self._settle()
+        oldest: Key = next(iter(self.entries))
+        return oldest
+
+    def clear(self) -> None:
+        """Remove all keys."""
+        self._recent.clear()
+        self.entries.clear()
+
+
+class S3Fifo:
+    """S3-FIFO: new keys enter a small queue, and move to the main queue if they are used again.
+
+    A hit only increments a count (up to 3), so reading is cheap. The head of the small queue moves to the
+    main queue if it was read. Otherwise it is evicted and remembered as a ghost; a returning ghost enters the
+    main queue. The head of the main queue is requeued with a lower count, or evicted if its count is 0.
+
+    Two things differ from the paper. One read is enough for promotion. And the small queue is not a fixed
+    tenth: promotions grow it, and evictions from it shrink it in proportion to its size. With a stable
+    working set, few new keys are read and it shrinks to a few percent. When the working set changes, it grows
+    at the expense of formerly popular keys. Its share s settles at promotions / evictions = SHARE_DECAY · s.
+
+    A deleted ("gone") key keeps its queue slot, and reuses it if it returns.
+    Invariant: len(entries) + len(gone) = len(small) + len(main).
+
+    Source: Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023, §4.
+    """
+
+    __slots__ = ("_ghosts", "_gone", "_gone_main", "_main", "_share", "_small", "entries")
+
+    def __init__(self) -> None:
+        self.entries: Entries = {}
+        self._reset()
+
+    def _reset(self) -> None:
+        self._small = _Queue()
+        self._main = _Queue()
+        self._gone: dict[Key, bool] = {}  # True if the slot is in the main queue.
+        self._gone_main = 0
+        self._share = 0.1  # The paper's value.
+        self._ghosts = _Ghosts()
+
+    def record(self, key: Key) -> None:
+        """Count a use, up to `USES_MAX`."""
+        entry = self.entries[key]
+        if entry[3] != USES_MAX:
+            self._mark(key, entry, entry[3] + 1, in_main=entry[4])
+
+    def _mark(self, key: Key, entry: Entry[Any], uses: int, *, in_main: bool) -> None:
+        self.entries[key] = (entry[0], entry[1], entry[2], uses, in_main)
+
+    def added(self, key: Key) -> None:
+        """Add a ghost to the main queue, and an unknown key to the small one."""
+        in_main = self._gone.pop(key, None)
+        if in_main is None:
+            in_main = self._ghosts.remove(key)
+            (self._main if in_main else self._small).append(key)
+        elif in_main:
+            self._gone_main -= 1
+        if in_main:
+            self._mark(key, self.entries[key], 0, in_main=True)
+
+    def removed(self, key: Key) -> None:
+        """Mark the key's slot as empty. If many are empty, clean up a few."""
+        in_main = self.entries[key][4]
+        self._gone[key] = in_main
+        self._gone_main += in_main
+        if len(self._gone) > max(GONE_MIN, len(self.entries) // 8):
+            self._small.sift(self._gone)
+            self._gone_main -= self._main.sift(self._gone)
+
+    def evict(self) -> Key:
+        """Return the first key without uses, from the small queue or the main queue."""
+        while True:
+            main = len(self._main) - self._gone_main
+            small = len(self.entries) - main
+            small_max = max(1, int(len(self.entries) * self._share))
+            from_main = main > 0 and small <= small_max
+            key = (self._main if from_main else self._small).popleft()
+            if key in self._gone:
+                self._gone_main -= self._gone.pop(key)
+                continue
+            entry = self.entries[key]
+            uses = entry[3]
+            if not from_main:
+                self._adapt(small, small_max, promoted=uses > 0)
+                if uses == 0:
+                    self._ghosts.add(key, limit=len(self.entries))
+            if uses == 0:
+                return key
+            self._mark(key, entry, uses - 1 if from_main else 0, in_main=True)
+            self._main.append(key)
+
+    def _adapt(self, small: int, small_max: int, *, promoted: bool) -> None:
+        """Adjust the small queue's share after its head was promoted or evicted."""
+        if small > 1.1 * small_max + 1:
+            return  # The queue is far too long (after the first fill), so its keys had extra time.
+        held = len(self.entries)
+        step = SHARE_GROWTH / max(held, 1_000)
+        self._share += step if promoted else -step * SHARE_DECAY * small / held
+        self._share = min(max(self._share, SHARE_MIN), SHARE_MAX)
+
+    def clear(self) -> None:
+        """Remove all keys and ghosts."""
+        self.entries.clear()
+        self._reset()
+
+
+class _Queue:
+    """A FIFO queue of keys, some of which have been deleted from the store.
+
+    Cleanup runs in small steps, so that it does not stall the event loop. `_front` holds the keys examined in
+    this round. They are older than all keys in `_back`.
+    """
+
+    __slots__ = ("_back", "_front")
+
+    def __init__(self) -> None:
+        self._front: deque[Key] = deque()
+        self._back: deque[Key] = deque()
+
+    def __len__(self) -> int:
+        return len(self._front) + len(self._back)
+
+    def append(self, key: Key) -> None:
+        """Add a key as the youngest."""
+        self._back.append(key)
+
+    def popleft(self) -> Key:
+        """Remove and return the oldest key."""
+        return (self._front or self._back).popleft()
+
+    def sift(self, gone: dict[Key, bool]) -> int:
+        """Examine the next few slots. Remove deleted keys from the queue and `gone`; return how many."""
+        size = len(gone)
+        for _ in range(min(SIFT_STEP, len(self._back))):
+            key = self._back.popleft()
+            if gone.pop(key, None) is None:
+                self._front.append(key)
+        if not self._back:
+            self._front, self._back = self._back, self._front  # A new round begins.
+        return size - len(gone)
+
+
+class _Ghosts:
+    """Recently evicted keys, in two unordered generations."""
+
+    __slots__ = ("_old", "_young")
+
+    def __init__(self) -> None:
+        self._young: dict[Key, None] = {}
+        self._old: dict[Key, None] = {}
+
+    def add(self, key: Key, *, limit: int) -> None:
+        """Remember a key. Both generations together hold between 2/3 and 4/3 of `limit` keys."""
+        self._young[key] = None
+        if 3 * len(self._young) > 2 * limit:
+            self._old, self._young = self._young, {}
+
+    def remove(self, key: Key) -> bool:
+        """Remove a key; return whether it was present."""
+        if key in self._young:
+            del self._young[key]
+            return True
+        if key in self._old:
+            del self._old[key]
+            return True
+        return False
+
+
+class TinyLfu:
+    """W-TinyLFU: a key moves from the window to the main part only if it is used more than the victim.
+
+    The window is an LRU with 1% of the keys. The main part is a segmented LRU: one hit moves a key from
+    probation to the protected segment, which holds 80%. Uses are counted exactly, also for evicted keys, in
+    two generations: frequency = current + previous / 2. A generation ends after 10 requests or 2 counters per
+    stored key, which bounds the memory. Hits are buffered until the next write, as in `Lru`.
+
+    Source: Einziger, Friedman, Manes, "TinyLFU: a highly efficient cache admission policy", ACM TOS 2017.
+    """
+
+    __slots__ = (
+        "_candidate",
+        "_counts",
+        "_counts_before",
+        "_probation",
+        "_protected",
+        "_recent",
+        "_requests",
+        "_window",
+        "entries",
+        "record",
+    )
+
+    def __init__(self) -> None:
+        self.entries: Entries = {}
+        self._recent: deque[Key] = deque(maxlen=RECENT_MAX)  # Contains only present keys.
+        self.record: Callable[[Key], None] = self._recent.append
+        self._reset()
+
+    def _reset(self) -> None:
+        self._window: OrderedDict[Key, None] = OrderedDict()
+        self._probation: OrderedDict[Key, None] = OrderedDict()
+        self._protected: OrderedDict[Key, None] = OrderedDict()
+        self._candidate: Key | None = None
+        self._counts: dict[Key, int] = {}
+        self._counts_before: dict[Key, int] = {}
+        self._requests = 0
+
+    def _held(self) -> int:
+        return len(self._window) + len(self._probation) + len(self._protected)
+
+    def _count(self, keys: Collection[Key]) -> None:
+        counts = self._counts
+        for key in keys:
+            counts[key] = counts.get(key, 0) + 1
+        self._requests += len(keys)
+        held = max(self._held(), 64)
+        if self._requests >= 10 * held or len(self._counts) >= 2 * held:
+            self._counts_before, self._counts = self._counts, {}
+            self._requests = 0
+
+    def _frequency(self, key: Key) -> float:
+        return self._counts.get(key, 0) + self._counts_before.get(key, 0) / 2
+
+    def _settle(self) -> None:
+        if self._recent:
+            self._count(self._recent)
+            # Process each key once, in the order of last use.
+            for key in reversed(dict.fromkeys(reversed(self._recent))):
+                self._use(key)
+            self._recent.clear()
+
+    def _use(self, key: Key) -> None:
+        if key in self._window:
+            self._window.move_to_end(key)
+        elif key in self._protected:
+            self._protected.move_to_end(key)
+        else:
+            del self._probation[key]
+            self._protected[key] = None
+            main = len(self._probation) + len(self._protected)
+            if len(self._protected) > max(1, main * 4 // 5):
+                self._probation[self._protected.popitem(last=False)[0]] = None
+
+    def added(self, key: Key) -> None:
+        """Count a use and add the key to the window. A full window moves its oldest key to probation."""
+        self._settle()
+        self._count((key,))
+        self._window[key] = None
+        if len(self._window) > max(1, self._held() // 100):
+            self._candidate = self._window.popitem(last=False)[0]
+            self._probation[self._candidate] = None
+
+    def removed(self, key: Key) -> None:
+        """Stop tracking the key, but keep its count."""
+        self._settle()
+        self._untrack(key)
+
+    def _untrack(self, key: Key) -> None:
+        for part in (self._window, self._probation, self._protected):
+            if key in part:
+                del part[key]
+                return
+
+    def evict(self) -> Key:
+        """Return the less used of two keys: the oldest on probation, and the last to leave the window."""
+        self._settle()
+        candidate, self._candidate = self._candidate, None
+        victim = self._oldest(candidate)
+        if candidate is not None and candidate in self._probation:
+            if self._frequency(candidate) <= self._frequency(victim):
+                victim = candidate
+        self._untrack(victim)
+        return victim
+
+    def _oldest(self, candidate: Key | None) -> Key:
+        """Return the candidate's rival: the oldest other key on probation, or else in the next segment."""
+        parts = [part for part in (self._probation, self._protected, self._window) if part]
+        head = next(iter(parts[0]))
+        if head == candidate and len(parts[0]) == 1 and self._protected:
+            return next(iter(self._protected))
+        return head
+
+    def clear(self) -> None:
+        """Remove all keys and counts."""
+        self.entries.clear()
+        self._recent.clear()
+        self._reset()
+
+
+POLICIES: Final[Mapping[str, Callable[[], Policy]]] = {
+    "s3fifo": S3Fifo,
+    "lru": Lru,
+    "wtinylfu": TinyLfu,
+}
+"""The policies, by the names that `LocalCache` accepts."""

@@ -1,0 +1,1 @@
+"""Redis commands on keys, as operations on the rows of a store."""

@@ -1,0 +1,232 @@
+"""Commands on streams, without consumer groups. rq keeps the results of its jobs in them."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import Final
+
+from msgspec.msgpack import decode, encode
+
+from cache.features.collections.rows import CollectionRows
+from cache.features.redis.arguments import SYNTAX, integer
+from cache.features.redis.data.group import CommandGroup, wrong_count
+from cache.features.redis.data.items import GROWS, at_least
+from cache.features.redis.database import Database
+from cache.features.redis.replies import ByProtocol, CommandError, NullArray, Reply
+from cache.store.items import Item
+
+STREAMS: Final = CommandGroup("stream")
+STEPS: Final = CommandGroup("stream")
+"""The port's step before `XREAD` waits. No client can send it."""
+
+INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument"
+SEQUENCES: Final = 1 << 64
+ID_MAX: Final = SEQUENCES**2 - 1
+"""An id is one number here: its milliseconds times `SEQUENCES`, plus its sequence number."""
+
+BLOCK: Final = 100
+"""Entries that a trim with `~` removes together, as in Redis."""
+
+_ID: Final = re.compile(rb"([0-9]{1,20})(?:-([0-9]{1,20}))?")
+
+
+class StreamRows(CollectionRows):
+    """Entries named by their ids. The item without a name has the last id, and keeps an empty stream."""
+
+    kind = "stream"
+
+    def size(self) -> int:
+        """Count the entries."""
+        return max(0, len(self) - 1)
+
+    def last_id(self) -> int:
+        """Return the highest id that was ever added."""
+        return 0 if (item := self.item(b"")) is None else int.from_bytes(item.value)
+
+    def append(self, id_: int, fields: list[bytes]) -> None:
+        """Add an entry."""
+        self._change([Item(b"", _name(id_)), Item(_name(id_), encode(fields))])
+
+    def between(
+        self, first: int, last: int, limit: int = -1, *, reverse: bool = False
+    ) -> list[Item]:
+        """Return the entries from one id to another, with both."""
+        if first > last:
+            return []
+        within = _name(first), _name(last) + b"\0"
+        return self._items.select(self._id, within, reverse=reverse, limit=limit)
+
+    def trim(self, length_max: int | None, id_min: int, rough_max: int | None) -> int:
+        """Remove the oldest entries beyond a length, or those below an id. Return how many.
+
+        With `rough_max`, remove at most so many, and only whole blocks.
+        """
+        if length_max is None:
+            old = self.between(0, id_min - 1)
+        else:
+            old = self.between(0, ID_MAX, max(0, self.size() - length_max))
+        count = len(old) if rough_max is None else min(len(old), rough_max) // BLOCK * BLOCK
+        return self.discard(one.name for one in old[:count])
+
+
+def _name(id_: int) -> bytes:
+    return id_.to_bytes(16)
+
+
+def _text(id_: int) -> bytes:
+    return b"%d-%d" % divmod(id_, SEQUENCES)
+
+
+def _id(word: bytes, sequence: int = 0) -> int:
+    if (found := _ID.fullmatch(word)) is None or max(map(int, found.groups(b"0"))) >= SEQUENCES:
+        raise CommandError(INVALID_ID)
+    return int(found[1]) * SEQUENCES + int(found[2] or sequence)
+
+
+def _bound(word: bytes, *, is_end: bool) -> int:
+    if word in (b"-", b"+"):
+        return 0 if word == b"-" else ID_MAX
+    id_ = _id(word.removeprefix(b"("), SEQUENCES - 1 if is_end else 0)
+    return id_ + (-1 if is_end else 1) * word.startswith(b"(")
+
+
+def _shown(entries: list[Item]) -> list[Reply]:
+    return [[_text(int.from_bytes(one.name)), decode(one.value)] for one in entries]
+
+
+def _trimming(words: list[bytes]) -> tuple[tuple[int | None, int, int | None] | None, list[bytes]]:
+    """Parse `[MAXLEN | MINID [= | ~] threshold [LIMIT count]]`. Return it, and the words that follow."""
+    if len(words) < 2 or (by := words[0].lower()) not in (b"maxlen", b"minid"):
+        return None, words
+    threshold, *rest = words[1 + (words[1] in (b"=", b"~") and len(words) > 2) :]
+    rough_max = 100 * BLOCK if words[1] == b"~" else None
+    if len(rest) > 1 and rest[0].lower() == b"limit":
+        if rough_max is None:
+            raise CommandError(f"{SYNTAX}, LIMIT cannot be used without the special ~ option")
+        rough_max = at_least(0, rest[1], "ERR The LIMIT argument must be >= 0.") or ID_MAX
+        rest = rest[2:]
+    if by == b"minid":
+        return (None, _id(threshold), rough_max), rest
+    if (length := integer(threshold)) < 0:
+        raise CommandError("ERR The MAXLEN argument must be >= 0.")
+    return (length, 0, rough_max), rest
+
+
+@STREAMS.write("xadd", -5, "5.0.0", *GROWS)
+def xadd(db: Database, words: list[bytes]) -> Reply:
+    """Add an entry."""
+    must_exist = words[2].lower() == b"nomkstream"
+    trimming, rest = _trimming(words[2 + must_exist :])
+    if rest and rest[0].lower() == b"nomkstream":
+        must_exist, rest = True, rest[1:]
+    if len(rest) < 3 or len(rest) % 2 == 0:
+        raise wrong_count(words)
+    stream = db.open(StreamRows, words[1])
+    id_ = _next_id(rest[0], stream.last_id(), db.wall)
+    if must_exist and not stream:
+        return None
+    stream.append(id_, rest[1:])
+    if trimming is not None:
+        stream.trim(*trimming)
+    return _text(id_)
+
+
+def _next_id(word: bytes, last: int, wall: float) -> int:
+    if word == b"*":
+        id_ = max(last + 1, int(wall * 1000) * SEQUENCES)
+    elif word.endswith(b"-*"):
+        id_ = _id(word[:-1] + b"0")
+        id_ = last + 1 if id_ // SEQUENCES == (last + 1) // SEQUENCES else id_
+    elif not (id_ := _id(word)):
+        raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
+    if not last < id_ <= ID_MAX:
+        raise CommandError(
+            "ERR The ID specified in XADD is equal or smaller than the target stream top item"
+        )
+    return id_
+
+
+@STREAMS.write("xtrim", -4, "5.0.0")
+def xtrim(db: Database, words: list[bytes]) -> Reply:
+    """Remove the oldest entries."""
+    trimming, rest = _trimming(words[2:])
+    if trimming is None or rest:
+        raise CommandError(SYNTAX)
+    return db.open(StreamRows, words[1]).trim(*trimming)
+
+
+@STREAMS.write("xdel", -3, "5.0.0", "fast")
+def xdel(db: Database, words: list[bytes]) -> Reply:
+    """Remove entries."""
+    return db.open(StreamRows, words[1]).discard([_name(_id(word)) for word in words[2:]])
+
+
+@STREAMS.read("xlen", 2, "5.0.0", "fast")
+def xlen(db: Database, words: list[bytes]) -> Reply:
+    """Count the entries."""
+    return db.open(StreamRows, words[1]).size()
+
+
+@STREAMS.read("xrange xrevrange", -4, "5.0.0")
+def xrange(db: Database, words: list[bytes]) -> Reply:
+    """Return the entries from one id to another."""
+    reverse = words[0] == b"xrevrange"
+    first, last = _bound(words[2 + reverse], is_end=False), _bound(words[3 - reverse], is_end=True)
+    if words[4:] and (len(words) != 6 or words[4].lower() != b"count"):
+        raise CommandError(SYNTAX)
+    count = max(0, integer(words[5])) if words[4:] else -1
+    stream = db.open(StreamRows, words[1])
+    return (
+        NullArray()
+        if stream and not count
+        else _shown(stream.between(first, last, count, reverse=reverse))
+    )
+
+
+def read_options(words: list[bytes]) -> tuple[int, float | None, list[bytes], list[bytes]]:
+    """Parse `XREAD`. Return the count or -1, the seconds to wait if any, the keys and their ids."""
+    count, seconds = -1, None
+    for at in range(1, len(words) - 1, 2):
+        match words[at].lower():
+            case b"count":
+                count = max(0, integer(words[at + 1])) or -1
+            case b"block":
+                seconds = at_least(0, words[at + 1], "ERR timeout is negative") / 1000 or math.inf
+            case b"streams":
+                half, odd = divmod(len(words) - at - 1, 2)
+                if odd:
+                    raise CommandError(
+                        "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be"
+                        " specified."
+                    )
+                return count, seconds, words[at + 1 : -half], words[-half:]
+            case _:
+                break
+    raise CommandError(SYNTAX)
+
+
+def _read_keys(words: list[bytes]) -> list[bytes]:
+    try:
+        return read_options(words)[2]
+    except CommandError:
+        return []  # The command itself reports it.
+
+
+@STREAMS.read("xread", -4, "5.0.0", "blocking", keys=_read_keys)
+def xread(db: Database, words: list[bytes]) -> Reply:
+    """Return the entries after an id, from each of some streams."""
+    count, _, keys, ids = read_options(words)
+    found: dict[bytes, Reply] = {}
+    for key, word in zip(keys, ids, strict=True):
+        stream = db.open(StreamRows, key)
+        if word != b"$" and (entries := stream.between(_id(word) + 1, ID_MAX, count)):
+            db.charge(sum(len(one.value) for one in entries))
+            found[key] = _shown(entries)
+    return ByProtocol([[*pair] for pair in found.items()], found) if found else NullArray()
+
+
+@STEPS.read("step.last_id", 2, "")
+def last_id(db: Database, words: list[bytes]) -> Reply:
+    """Return the id that `$` stands for."""
+    return _text(db.open(StreamRows, words[1]).last_id())

@@ -1,0 +1,130 @@
+"""The commands that run on rows: `EVAL`, and those that a script may call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from cache.features.redis import lua
+from cache.features.redis.arguments import integer
+from cache.features.redis.command import RespCommand, command, find
+from cache.features.redis.data import hashes, keys, lists, sets, sorted_sets, streams, strings
+from cache.features.redis.data.group import CommandGroup, counted_keys
+from cache.features.redis.database import Database
+from cache.features.redis.patterns import matcher
+from cache.features.redis.replies import CommandError, ErrorReply, Reply, SimpleString
+from cache.features.redis.values import from_key
+from cache.values.codec import decode_key
+
+PAGE: Final = 4096
+
+_SCRIPTS: Final = CommandGroup("scripting")
+_IN_SCRIPTS: Final = CommandGroup("")
+"""Commands without keys in the form that a script gets."""
+
+
+@_SCRIPTS.add("eval evalsha", -3, "2.6.0", "noscript", keys=counted_keys(2))
+@_SCRIPTS.read("eval_ro evalsha_ro", -3, "7.0.0", "noscript", keys=counted_keys(2))
+def eval_(db: Database, words: list[bytes]) -> Reply:
+    """Run a Lua script.
+
+    The port has replaced a digest by its script.
+    """
+    count = integer(words[2])
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    if count > len(words) - 3:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+
+    may_write = not (words[0].endswith(b"_ro") or b"no-writes" in lua.flags_of(words[1]))
+
+    def call(called: list[bytes]) -> Reply:
+        if called[0].lower() not in _CALLABLE:
+            return ErrorReply("ERR Unknown Redis command called from script")
+        return apply(db, called, _CALLABLE, may_write=may_write)
+
+    script = lua.ScriptRun(call, lua.SECONDS_MAX - db.script_seconds)
+    try:
+        return script.run(words[1], words[3 : 3 + count], words[3 + count :])
+    finally:
+        db.script_seconds += script.seconds()
+
+
+@_IN_SCRIPTS.read("time", 1, "")
+def _time(db: Database, words: list[bytes]) -> Reply:
+    return [b"%d" % part for part in divmod(int(db.wall * 1_000_000), 1_000_000)]
+
+
+@_IN_SCRIPTS.read("ping", 1, "")
+@_IN_SCRIPTS.read("echo", 2, "")
+def _echo(db: Database, words: list[bytes]) -> Reply:
+    return words[1] if len(words) > 1 else SimpleString(b"PONG")
+
+
+@_IN_SCRIPTS.write("publish", 3, "")
+def _publish(db: Database, words: list[bytes]) -> Reply:
+    db.charge(len(words[1]) + len(words[2]))
+    db.published.append((words[1], words[2]))
+    return 0
+
+
+@_IN_SCRIPTS.read("keys", 2, "")
+def _keys(db: Database, words: list[bytes]) -> Reply:
+    if db.is_replicated:
+        raise CommandError("ERR on several hosts, a script cannot call KEYS; use SCAN outside it")
+    matches, found = matcher(words[1]), list[Reply]()
+    after: int | None = 0
+    while after is not None:
+        entries, after = db.rows.page(db.name, after, PAGE)
+        db.charge(1024 * len(entries))  # A key takes as long as that many bytes take to copy.
+        names = (from_key(decode_key(one.key)) for one in entries if one.deadline > db.now)
+        found += [name for name in names if name is not None and matches(name)]
+    return found
+
+
+def _by_name(*commands: RespCommand) -> dict[bytes, RespCommand]:
+    return {one.name.encode(): one for one in commands}
+
+
+_GROUPS: Final = (
+    keys.KEYS,
+    strings.STRINGS,
+    strings.BITMAPS,
+    hashes.HASHES,
+    lists.LISTS,
+    sets.SETS,
+    sorted_sets.SORTED_SETS,
+    streams.STREAMS,
+)
+_OBJECT: Final = tuple(keys.OBJECT.commands)
+_ON_KEYS: Final = (
+    *(one for group in _GROUPS for one in group.commands),
+    command("object", -2, None, "2.2.3", "Describe a value.", group="generic", subcommands=_OBJECT),
+)
+COMMANDS: Final = (*_ON_KEYS, *_SCRIPTS.commands)
+_CALLABLE: Final = _by_name(*_ON_KEYS, *_IN_SCRIPTS.commands)
+_ALL: Final = _by_name(*COMMANDS, *keys.STEPS.commands, *streams.STEPS.commands)
+
+
+def apply(
+    db: Database,
+    words: list[bytes],
+    table: Mapping[bytes, RespCommand] = _ALL,
+    *,
+    may_write: bool = True,
+) -> Reply:
+    """Run one command, and return its reply or its error. Its function gets the name in lower case."""
+    try:
+        row = find(table, words)
+        if row.apply is None:
+            raise CommandError(f"ERR '{row.name}' cannot run in a transaction")
+        if not may_write and "readonly" not in row.flags:
+            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+        return row.apply(db, [words[0].lower(), *words[1:]])
+    except CommandError as error:
+        return ErrorReply(str(error))
+
+
+def changes_rows(name: bytes) -> bool:
+    """Return whether a command, by its name in lower case, may write."""
+    return name != b"object" and "readonly" not in _ALL[name].flags

@@ -1,0 +1,84 @@
+"""The operations that run Redis commands: one command, a pipeline, a transaction or a script alike."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from cache.features.redis.data.table import apply
+from cache.features.redis.database import Context, Database, require
+from cache.features.redis.replies import ErrorReply, encode, size_bytes
+from cache.store.addresses import At
+from cache.store.operation import Operation
+from cache.store.rows import Rows
+
+PIPELINE_BYTES: Final = 64 << 10
+"""Bytes of replies after which a pipeline's batch ends, so that a slow reader holds little."""
+
+
+class CommandResults(Struct, frozen=True, array_like=True):
+    """The replies of some commands, and the messages of their scripts."""
+
+    replies: list[bytes | int]
+    """Each is a number, or encoded for the client."""
+    published: list[tuple[bytes, bytes]]
+
+
+class RunCommands(Operation[CommandResults | None], frozen=True):
+    """Runs commands on keys of one slot. Returns None if a watched key has another version."""
+
+    places: list[At]
+    commands: list[Annotated[list[bytes], Meta(min_length=1)]]
+    watched: list[tuple[bytes, int]]
+    context: Context
+    is_pipeline: bool = False
+    """Whether it may stop early, and return the replies so far."""
+
+    is_edit = True
+
+    def others(self) -> Sequence[At]:
+        return self.places
+
+    def apply(self, rows: Rows, now: float) -> CommandResults | None:
+        db = Database(rows, now, [self.at, *self.places], self.context)
+        if self.writes and rows.settings.has_rules:
+            db.idle_seconds = rows.settings.rules(db.name).max_idle
+        outcome = self.run_on(db)
+        if outcome is not None and db.is_replicated and len(self.commands) > 1:
+            size = rows.written + size_bytes([*outcome.replies])
+            what = "its changes and replies (limits.value_bytes_max)"
+            require(size, self.context.value_bytes_max, what)
+        return outcome
+
+    def run_on(self, db: Database) -> CommandResults | None:
+        """Run the commands, or raise `CodecError` if they exceed a limit."""
+        if any(apply(db, [b"step.version", key]) != version for key, version in self.watched):
+            return None
+        replies, size = list[bytes | int](), 0
+        for words in self.commands:
+            reply = apply(db, words, may_write=self.writes)
+            size += size_bytes(reply)
+            # One string may be as large as a value.
+            is_string = len(self.commands) == 1 and isinstance(reply, bytes | ErrorReply)
+            limit = math.inf if is_string else self.context.reply_bytes_max
+            require(size, limit, "its replies (limits.resp_output_bytes_max)")
+            replies.append(reply if type(reply) is int else encode(reply, self.context.protocol))
+            if self.is_pipeline and size > PIPELINE_BYTES:
+                break
+        return CommandResults(replies, db.published)
+
+
+class ReadCommands(RunCommands, frozen=True):
+    """Runs commands that change nothing."""
+
+    writes = False
+    is_edit = False
+
+
+class RemoveCommands(RunCommands, frozen=True):
+    """Runs `DEL` and `UNLINK`, which work on a full disk too."""
+
+    removes = True

@@ -1,0 +1,1 @@
+"""The Redis port: connections, and the commands that need one."""

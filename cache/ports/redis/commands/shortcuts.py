@@ -1,0 +1,142 @@
+"""The port's own steps for some commands of `data/` that run alone: waits, faster reads, distant copies."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Mapping
+from functools import partial
+from typing import Any, Final
+
+from cache.features.redis.arguments import copy_options, timeout_of
+from cache.features.redis.command import CommandHandler, RespCommand
+from cache.features.redis.data import streams
+from cache.features.redis.data.table import COMMANDS
+from cache.features.redis.replies import Encoded, NullArray, Reply, Several
+from cache.features.redis.values import WRONG_TYPE, as_text, text_of, to_key
+from cache.ports.redis.client import Client
+from cache.ports.redis.commands.transactions import run_alone
+from cache.ports.redis.running import run_commands, run_for_each
+from cache.ports.redis.transaction import SlotCommands
+from cache.values.entries import ABSENT, UNKNOWN
+
+LOOK_INTERVAL: Final = 1.0
+"""Seconds after which a blocked command looks again without a signal, as after a move of the store."""
+
+_NULLS: Final = (Encoded(b"_\r\n"), Encoded(b"$-1\r\n"), Encoded(b"*-1\r\n"))
+_WRONG_TYPE: Final = Encoded(f"-{WRONG_TYPE}\r\n".encode())
+_ROWS: Final = {row.name: row for row in COMMANDS}
+
+
+def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
+    """GET key; takes the map's own path for reads, which often needs no file and no task."""
+    value = client.map.read_here(to_key(words[1]), ABSENT)
+    return _get_elsewhere(client, words[1]) if value is UNKNOWN else _shown(value)
+
+
+async def _get_elsewhere(client: Client, key: bytes) -> Reply:
+    return _shown(await client.map.get(to_key(key), ABSENT))
+
+
+def _shown(value: object) -> Reply:
+    return None if value is ABSENT else text_of(value)
+
+
+async def mget(client: Client, words: list[bytes]) -> Reply:
+    """MGET key…; takes the map's own path for reads, which asks each member once."""
+    keys = [to_key(raw) for raw in words[1:]]
+    found = await client.map.get_many(dict.fromkeys(keys))
+    # A repeated key must not copy its value, because the reply's size is checked later.
+    texts = {key: as_text(value) for key, value in found.items()}
+    return [texts.get(key) for key in keys]
+
+
+async def copy(client: Client, words: list[bytes]) -> Reply:
+    """COPY source destination [DB index] [REPLACE]; takes two steps to another slot or database."""
+    (database, replaces), (source, target) = copy_options(words[3:]), words[1:3]
+    if database in (None, client.database) and client.slot_of(source) == client.slot_of(target):
+        return await run_alone(client, _ROWS["copy"], words[:3] + [b"replace"] * replaces)
+    (dumped,) = await run_for_each(client, b"step.dump", [source])
+    if not isinstance(dumped, Encoded) or dumped.data.startswith(b"-"):
+        return dumped
+    of = client.map if database is None else client.shared.map(database)
+    has_store = client.shared.keyspace.has_store
+    with_tags = not (await has_store(client.map) or await has_store(of))  # See `stored.py`.
+    restore = [b"step.restore", target, _content(dumped), b"1" * replaces, b"1" * with_tags]
+    return (await run_commands(client, SlotCommands({target: None}, [restore]), of=of) or [0])[0]
+
+
+def _content(bulk: Encoded) -> bytes:
+    return bulk.data.partition(b"\n")[2][:-2]
+
+
+async def xread(client: Client, words: list[bytes]) -> Reply:
+    """XREAD [COUNT count] [BLOCK milliseconds] STREAMS key… id…; `$` keeps its meaning during the wait."""
+    _, seconds, keys, ids = streams.read_options(words)
+    if seconds is None:
+        return await run_alone(client, _ROWS["xread"], words)
+    if b"$" in ids:
+        for at, last in enumerate(await run_for_each(client, b"step.last_id", keys)):
+            if ids[at] == b"$" and isinstance(last, Encoded) and last.data.startswith(b"$"):
+                ids[at] = _content(last)
+    return await _block(client, _ROWS["xread"], words[: -len(ids)] + ids, seconds)
+
+
+async def pop(row: RespCommand, client: Client, words: list[bytes]) -> Reply:
+    """BLPOP and the like."""
+    return await _block(client, row, words, timeout_of(words[1 if "mpop" in row.name else -1]))
+
+
+async def _block(client: Client, row: RespCommand, words: list[bytes], seconds: float) -> Reply:
+    """Run a command again after each signal of its keys, until it gives something or the time is up."""
+    keyspace = client.shared.keyspace
+    backend, places = keyspace.backend, [keyspace.at(client.map, key) for key in row.keys_of(words)]
+    deadline = backend.monotonic() + seconds
+    look = run_alone
+    while True:
+        marks = backend.marks(*places)
+        if (reply := await look(client, row, words)) not in _NULLS:
+            return reply
+        look = _look_again
+        if (left := deadline - backend.monotonic()) <= 0:
+            return NullArray()
+        if not client.is_leaving:
+            client.is_blocked = True
+            try:
+                client.on_block()
+                await backend.wait(marks, min(left, LOOK_INTERVAL))
+            finally:
+                client.is_blocked = False
+        if client.is_leaving:
+            client.closing = True
+            return Several(())
+
+
+async def _look_again(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+    """Run a command that has waited. A key that got another type meanwhile counts as empty."""
+    if (reply := await run_alone(client, row, words)) != _WRONG_TYPE:
+        return reply
+    if row.name in ("blmove", "brpoplpush"):  # The target's type counts once there is an element.
+        (length,) = await run_for_each(client, b"llen", words[1:2])
+        is_ready = isinstance(length, int) and length > 0
+        return await run_alone(client, row, words) if is_ready else _NULLS[0]
+    for single in _for_each_key(row, words):
+        if (reply := await run_alone(client, row, single)) not in (*_NULLS, _WRONG_TYPE):
+            return reply
+    return _NULLS[0]
+
+
+def _for_each_key(row: RespCommand, words: list[bytes]) -> list[list[bytes]]:
+    count = len(keys := row.keys_of(words))
+    if row.name == "xread":
+        return [[*words[: -2 * count], *one] for one in zip(keys, words[-count:], strict=True)]
+    if "mpop" in row.name:
+        return [[*words[:2], b"1", key, *words[3 + count :]] for key in keys]
+    return [[words[0], key, words[-1]] for key in keys]
+
+
+SHORTCUTS: Final[Mapping[str, CommandHandler]] = {
+    **{row.name: partial(pop, row) for row in COMMANDS if "blocking" in row.flags},
+    "copy": copy,
+    "get": get,
+    "mget": mget,
+    "xread": xread,
+}

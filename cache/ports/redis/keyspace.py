@@ -1,0 +1,93 @@
+"""`Keyspace`: the databases of the Redis port, as maps of a host or of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING, Any, Final
+
+from cache.features.all_keys import BATCH_MAX, Scan
+from cache.features.drivers import is_blocking
+from cache.features.redis.values import to_key
+from cache.store.addresses import IN_SHARD, At
+from cache.store.schema import MAP_SHIFT, PROBE_BITS
+
+if TYPE_CHECKING:
+    from cache.backends.maps import Maps
+    from cache.features.maps import SharedMap
+
+PLACES: Final = 1 << MAP_SHIFT
+"""A cursor is a part of a map and a place in the hash order of its keys. Neither changes for a key, so any
+process can continue a scan. Cursors stay below 2^53, so that JavaScript can represent them."""
+
+
+class Keyspace:
+    """The databases, their limit, and the order in which `SCAN` visits their keys.
+
+    Args:
+        map_of: returns a handle of a map.
+        memory_bytes_max: returns the size at which entries are evicted.
+        is_replicated: whether a transaction travels in one message, which limits its size.
+    """
+
+    def __init__(
+        self,
+        maps: Maps,
+        map_of: Callable[[str], SharedMap[Any]],
+        memory_bytes_max: Callable[[], int],
+        *,
+        is_replicated: bool,
+    ) -> None:
+        self.processors = maps.processors
+        self._map_of = map_of
+        self.backend = maps.backend
+        self.memory_bytes_max = memory_bytes_max
+        self.is_replicated = is_replicated
+
+    def database(self, name: str) -> SharedMap[Any]:  # Any: in this class, values of all types
+        """Return the map of a database."""
+        return self._map_of(name)
+
+    def at(self, of: SharedMap[Any], key: bytes) -> At:
+        """Return the address of a client's key, or raise `CodecError` if it is too long."""
+        return of._at(to_key(key))
+
+    def slot_of(self, of: SharedMap[Any], key: bytes) -> int:
+        """Return a number that is equal for the keys that one operation can reach. A store allows one."""
+        at = self.at(of, key)
+        return self.backend.part_of(at) if of._database is None else at[2]
+
+    async def has_store(self, of: SharedMap[Any]) -> bool:
+        """Return whether a map has a store."""
+        return await of._find_database() is not None
+
+    def default_ttl(self, of: SharedMap[Any]) -> float | None:
+        """Return the time to live of a key that gets none, or None for that of the map's policy."""
+        return of._default_ttl
+
+    def read_counts(self, of: SharedMap[Any]) -> tuple[int, int]:
+        """Return the hits and the misses of the port's clients."""
+        return of._hits, of._misses
+
+    async def page(self, name: str, cursor: int, count: int) -> tuple[int, list[bytes]]:
+        """Return the next cursor of a map, and at least `count` encoded keys unless there are no more."""
+        backend, found = self.backend, list[bytes]()
+        parts = backend.parts(name)
+        while cursor < len(parts) * PLACES:
+            if len(found) >= count:
+                return cursor, found
+            part, place = divmod(cursor, PLACES)
+            scan = Scan(parts[part], place, min(count - len(found), BATCH_MAX), b"")
+            pages = [page for _, page in await backend.run_parts([scan])]
+            end = min(after or PLACES for _, after in pages)  # Each owner has gone at least so far.
+            found += [key for keys, _ in pages for key in keys if self._place_of(name, key) < end]
+            cursor += end - place
+            await is_blocking()
+        return 0, found
+
+    def _place_of(self, name: str, key: bytes) -> int:
+        return (self.backend.locate(name, key)[2] & IN_SHARD) << PROBE_BITS
+
+    def random_cursor(self, name: str, rng: Random) -> int:
+        """Return any cursor of a map."""
+        return rng.randrange(len(self.backend.parts(name)) * PLACES)

@@ -1,0 +1,1 @@
+"""Keys, values, durations and options: how they are checked, encoded and copied."""

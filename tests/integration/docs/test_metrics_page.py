@@ -1,0 +1,127 @@
+"""The catalogue of readings against the code, docs/metrics.md, `/metrics` and the Grafana dashboard.
+
+Run this module to rewrite the tables of the page.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from cache.cluster import ClusterConfig, Node
+from cache.cluster.monitoring.readings import (
+    BY_MAP,
+    BY_TASK,
+    COUNTERS,
+    DURATIONS,
+    GAUGES,
+    Reading,
+    describe,
+)
+from cache.cluster.near.copies import COUNTS
+from cache.cluster.wire.packets import Drop
+
+ROOT: Final = Path(__file__).resolve().parents[3]
+PAGE: Final = ROOT / "docs" / "metrics.md"
+PLAIN: Final = sorted(
+    [*(describe(one, "counter") for one in COUNTERS), *(describe(one, "gauge") for one in GAUGES)]
+)
+ALL: Final = [*BY_MAP.values(), DURATIONS, *PLAIN]
+TOTALS: Final = (
+    *("member.events_dropped", "replication.evicted", "replication.expired"),
+    *(f"near.{name}" for name in COUNTS if f"near.{name}" not in GAUGES),
+    *("repair.keys_sent", "router.retries"),
+)
+"""The counters that their services keep themselves."""
+
+
+def page() -> str:
+    groups: dict[str, list[Reading]] = defaultdict(list)
+    for one in (*BY_TASK.values(), *ALL):
+        groups[one.name.partition(".")[0]].append(one)
+    lines = [
+        PAGE.read_text().partition("-->\n")[0] + "-->",
+        "",
+        "In `/metrics`, the counter `rpc.calls` is `cache_rpc_calls_total`, and the gauge `rpc.links` is",
+        "`cache_rpc_links`. Each has the label `member`. Those of `map` and `call` also have `map`,",
+        "and are not in `stats()`. Counters start at 0 with each member, or with the store of one host.",
+        "Those of `runs` have only `task`.",
+    ]
+    for group, readings in groups.items():
+        lines += ["", f"### {group}", "", "| reading | kind | meaning | when it rises |"]
+        lines += ["| --- | --- | --- | --- |"]
+        lines += [
+            f"| `{one.name}` | {one.kind} | {one.meaning} | {one.advice} |" for one in readings
+        ]
+    return "\n".join(lines) + "\n"
+
+
+@pytest.fixture
+async def scraped() -> str:
+    config = ClusterConfig.local(
+        partition_count=8, http_bind="127.0.0.1:0", resp_bind="127.0.0.1:0"
+    )
+    async with Node(config) as node:
+        await node.map("users").set("ada", 1)
+        return await node.observer().metrics()
+
+
+def test_the_page_is_up_to_date() -> None:
+    assert page() == PAGE.read_text(), "run python -m tests.integration.docs.test_metrics_page"
+
+
+def test_no_gauge_is_a_running_total() -> None:
+    assert [] == [name for name, (meaning, _) in GAUGES.items() if " so far" in meaning]
+
+
+def test_the_catalogue_has_exactly_the_counters_of_the_code() -> None:
+    """The source is searched, because many counters exist only after a rare event."""
+    found = (one for name in ("cluster", "ports") for one in (ROOT / "cache" / name).rglob("*.py"))
+    files = [one for one in found if one.parent.name != "client"]
+    source = "".join(one.read_text() for one in files)
+
+    named = re.findall(r'(?:\.counter\(|Noted\(|counts\[)\s*"(\w+\.[\w.]+)"', source)
+    computed = re.findall(r'metrics\.counter\(\s*([^"\s][^)]*)\)', source)
+
+    assert {'f"packets.dropped.{packet.value}"', "event"} == set(computed)
+    assert {*named, *TOTALS, *(f"packets.dropped.{one.value}" for one in Drop)} == set(COUNTERS)
+
+
+@pytest.mark.slow
+def test_a_member_serves_exactly_the_catalogue_with_its_texts(scraped: str) -> None:
+    served = re.findall(r"# HELP (\w+) (.*)\n# TYPE \1 (\w+)", scraped)
+
+    assert sorted((one.prometheus_name, one.meaning, one.kind) for one in ALL) == served
+    assert all(one.meaning.endswith(".") and one.advice.endswith(".") for one in ALL)
+
+
+@pytest.mark.slow
+def test_grafana_asks_for_series_and_labels_that_a_member_serves(scraped: str) -> None:
+    served = {
+        name: {"job", *re.findall(r'(\w+)="', labels)}  # Prometheus adds the job.
+        for name, labels in re.findall(r"^(\w+)\{(.*)\} ", scraped, re.MULTILINE)
+    }
+    board = json.loads((ROOT / "examples/grafana/dashboard.json").read_text())
+    targets = [one for panel in board["panels"] for one in panel["targets"]]
+    queries = [f"{one['expr']} {one['legendFormat']}" for one in targets]
+    queries += [one["query"] for one in board["templating"]["list"] if one["type"] == "query"]
+
+    for query in queries:
+        names = re.findall(r"cache_\w+", query)
+        labels = re.findall(r"(\w+)=~|\{\{(\w+)\}\}|by \(([\w, ]+)\)|, (\w+)\)$", query)
+        used = set(re.findall(r"\w+", " ".join(map(" ".join, labels))))
+        assert names, query
+        for name in names:
+            assert used <= served[name], query
+            is_rated = f"rate({name}" in query or f"increase({name}" in query
+            assert name.endswith(("_total", "_bucket")) == is_rated, query
+    assert set(re.findall(r"`(cache_\w+)`", PAGE.read_text())) <= set(served)
+
+
+if __name__ == "__main__":
+    PAGE.write_text(page())

@@ -1,0 +1,42 @@
+"""Planted mutations of calls that avoid dead members and reach the next owner."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.support.mutations.catalogue import Mutation
+from tests.support.mutations.faults import (
+    condition,
+    skip,
+)
+
+SILENT_OWNER: Final = "tests/integration/cluster/test_silent_owner.py"
+TUNNELS: Final = "tests/unit/cluster/transport/test_tunnel.py"
+DETOURS: Final = "tests/integration/cluster/test_detours.py"
+
+CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
+    Mutation(
+        "calls: a member that is known to be dead is called again",
+        "RpcEndpoint.call",
+        condition("dead", "self._closed"),
+        f"{SILENT_OWNER}::test_a_call_to_a_member_that_hangs_goes_to_the_next_owner",
+    ),
+    Mutation(
+        "calls: a consistent call waits for the former leader",
+        "HostedGroup.note_leader",
+        condition("done", "addressee == leader and (not call.done())"),
+        f"{SILENT_OWNER}::test_a_consistent_call_goes_to_the_next_leader[simulated]",
+    ),
+    Mutation(
+        "detours: a replaced connection is still served",
+        "RpcEndpoint._end_replaced",
+        skip("end"),
+        f"{DETOURS}::test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later",
+    ),
+    Mutation(
+        "detours: a tunnel leads to any address",
+        "RpcEndpoint._relay",
+        condition("members", "False"),
+        f"{TUNNELS}::test_a_tunnel_leads_only_to_a_member",
+    ),
+)

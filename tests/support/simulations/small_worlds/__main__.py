@@ -1,0 +1,14 @@
+"""Runs the small worlds: `python -m tests.support.simulations.small_worlds --jobs 2`."""
+
+import sys
+
+from tests.support.simulations.campaign.run import parser_of, prepare_process, run_all
+from tests.support.simulations.small_worlds.schedules import SHAPES, every
+
+if __name__ == "__main__":
+    parser = parser_of(__doc__)
+    parser.add_argument("--share", type=int, default=1, help="every n-th schedule only")
+    parser.add_argument("--only", choices=sorted(SHAPES), action="append", help="these shapes only")
+    options = parser.parse_args()
+    prepare_process()
+    sys.exit(run_all(every(options.only or SHAPES)[:: options.share], options))
