@@ -9,7 +9,6 @@ validation:
   absolute_links: warn
   unrecognized_links: warn
   anchors: warn
-not_in_nav: internals/decisions/
 exclude_docs: |
   *.py
   __pycache__/
@@ -72,18 +71,18 @@ nav:
       - API reference: [api/cache.md, api/cluster.md, api/durable.md, api/testing.md]
       - CHANGELOG.md
   - Internals:
-      - Overview and decisions: internals/index.md
+      - Overview: internals/index.md
       - ARCHITECTURE.md
       - CONTRIBUTING.md
       - internals/store.md
       - internals/values.md
-      - internals/compatibility.md
       - internals/cluster.md
-      - internals/storage.md
+      - internals/membership.md
+      - internals/wire.md
+      - internals/consensus.md
+      - internals/jobs.md
       - internals/campaigns.md
       - internals/mutations.md
-      - internals/membership.md
-      - internals/consensus-rows.md
-      - internals/durable_rows.md
-      - internals/olric-comparison.md
+      - internals/compatibility.md
+      - internals/dependencies.md
       - benchmarks/README.md

@@ -481,7 +481,7 @@ class Node(ABC):  # noqa: B024  # `HostNode` is registered as a subclass.
         return self._services.membership.members()
 
     async def pending(self) -> list[JoinRequest]:
-        """Return the requests to join that wait for a decision, oldest first. See docs/approval.md.
+        """Return the requests to join that wait for a decision, oldest first. See docs/security.md.
 
         Raises:
             ConfigError: `admit` is not "ask".

@@ -1,4 +1,4 @@
-"""The endpoints and the buttons of the dashboard's page on durable work. docs/dashboard.md lists the fields.
+"""The endpoints and the buttons of the dashboard's page on durable work.
 
 They show no arguments, results or state.
 """

@@ -103,7 +103,7 @@ class ClusterConfig:
 
     admit: Literal["all", "ask"] = "all"
     """Which nodes may join; the same on every member. "all", the default: every node that has the secret.
-    "ask": once the Raft group exists, a new node waits in `start` for `Node.approve`. See docs/approval.md.
+    "ask": once the Raft group exists, a new node waits in `start` for `Node.approve`. See docs/security.md.
     """
 
     admit_timeout: float = 300.0
@@ -193,7 +193,7 @@ class ClusterConfig:
 
     http_bind: Address | None = None
     """Address at which this member serves probes, metrics and the dashboard, `host:port`. Port 0 lets the
-    system choose. Off by default. See docs/dashboard.md.
+    system choose. Off by default. See docs/monitoring.md.
     """
 
     http_token: str | None = field(default=None, repr=False)

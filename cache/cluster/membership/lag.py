@@ -3,8 +3,6 @@
 A process that stalled (a long garbage collection, a blocking call, a busy host) tends to stall again. Its
 health score recovers within seconds, and others notice a stall only by suspecting it. So each member reports
 its longest stall of the last few minutes, and probes of that member wait that much longer.
-
-See docs/internals/decisions/0005-lag-is-gossiped.md.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ FRESH: Final = 0.9
 
 
 class Observer:
-    """Describes a cluster to an operator, in JSON values. docs/dashboard.md lists the fields.
+    """Describes a cluster to an operator, in JSON values. `view_types.py` has the fields.
 
     A member begins to measure at the first query, unless it has an HTTP port. Rates are None until then.
     Every method raises `UnavailableError` if no member responds.

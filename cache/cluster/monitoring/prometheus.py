@@ -56,7 +56,7 @@ class _Scrape(Collector):
     def family(self, reading: Reading) -> Metric:
         if (name := reading.prometheus_name) not in self._families:
             stem = name.removesuffix("_total") if reading.kind == "counter" else name
-            self._families[name] = Metric(stem, reading.meaning, reading.kind)
+            self._families[name] = Metric(stem, reading.help, reading.kind)
         return self._families[name]
 
     def add(self, reading: Reading, labels: dict[str, str], value: float, suffix: str = "") -> None:

@@ -1,7 +1,6 @@
 """The catalogue of a member's readings: the meaning of each, and what to do when it rises. Pure.
 
-`/metrics`, OpenTelemetry and docs/metrics.md take their texts from here. After a change, run
-`python -m tests.integration.docs.test_metrics_page`.
+`/metrics` and OpenTelemetry take their texts from here.
 """
 
 from __future__ import annotations
@@ -22,6 +21,11 @@ class Reading(NamedTuple):
     """One of counter, gauge and histogram."""
     meaning: str
     advice: str = NORMAL
+
+    @property
+    def help(self) -> str:
+        """The help text in `/metrics`."""
+        return self.meaning if self.advice == NORMAL else f"{self.meaning} {self.advice}"
 
     @property
     def prometheus_name(self) -> str:

@@ -1,7 +1,7 @@
 """The results of an `Observer`, which are also the JSON of the dashboard. Pure.
 
 Times are Unix seconds, durations seconds, sizes bytes, rates per second, and shares 0 to 1. None means
-unknown. docs/dashboard.md describes the fields.
+unknown.
 """
 
 from __future__ import annotations

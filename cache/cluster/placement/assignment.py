@@ -11,8 +11,6 @@ so every member computes the same. It moves as few replicas as the shares allow,
 
 Afterwards the replicas of every partition span as many zones and hosts as possible. Members without a zone
 count as one zone. A member without a host counts as a host of its own.
-
-Source: reference/membership.md §4.4.
 """
 
 from __future__ import annotations

@@ -5,8 +5,6 @@ load. Paths of one step are the common case and are taken in one go; longer ones
 exists. When no path is left, no better balance exists at all: this is the augmenting-path argument of maximum
 flow.
 A shortest path never contains two steps that exclude each other, because then a shortcut would exist.
-
-Source: reference/membership.md §4.4, steps 4 and 5.
 """
 
 from __future__ import annotations

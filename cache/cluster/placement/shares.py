@@ -8,8 +8,6 @@ bounds, level by level.
 Whole replicas can meet these shares to within one replica per member. Proof: giving each member the fraction
 share/P of every partition satisfies all bounds, the bounds are nested, and a flow with nested integer bounds
 has an integer solution.
-
-Source: reference/membership.md §4.4, step 2.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The HTTP port: probes, metrics, the dashboard's pages and their JSON. docs/dashboard.md has the rules.
+"""The HTTP port: probes, metrics, the dashboard's pages and their JSON. docs/security.md has the rules.
 
 Importing this module loads aiohttp, so a node imports it only if it has an `http_bind`.
 """

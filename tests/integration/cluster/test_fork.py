@@ -117,7 +117,7 @@ asyncio.run(main())
 
 
 def test_a_forked_child_refuses_and_its_parent_goes_on() -> None:
-    """C85: it would read what is as old as the fork, and its writes nobody would see."""
+    """It would read what is as old as the fork, and its writes nobody would see."""
     run = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=20, check=True
     )

@@ -1,4 +1,4 @@
-"""Approval of joining members (`admit="ask"`), as docs/approval.md promises it."""
+"""Approval of joining members (`admit="ask"`), as docs/security.md promises it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fencing tokens when lock holders stall, die or are cut off (reliability 22 to 24)."""
+"""Fencing tokens when lock holders stall, die or are cut off."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def hold_and_write(
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(2))
 def test_a_store_that_checks_tokens_takes_no_lower_one(seed: int) -> None:
-    """Reliability 22: a holder that stood still for longer than its session writes late, and is refused."""
+    """A holder that stood still for longer than its session writes late, and is refused."""
 
     async def scenario(cluster: TestCluster) -> None:
         store, rng = Store(), Random(seed)
@@ -115,7 +115,7 @@ async def holder_of(cluster: TestCluster, store: Store) -> int:
 @pytest.mark.slow
 @consensus_test("simulated", size=3, data_dir=DISK, consistent=COMPACT)
 async def test_tokens_rise_for_ever(cluster: TestCluster) -> None:
-    """Reliability 23: through dead leaders, restarts of all, and states that came from snapshots."""
+    """Through dead leaders, restarts of all, and states that came from snapshots."""
     tokens: list[int] = []
 
     async def use(member: MemberHandle, count: int) -> None:
@@ -168,7 +168,7 @@ async def test_tokens_rise_also_when_every_log_was_lost(cluster: TestCluster) ->
 
 @consensus_test("simulated", size=4)
 async def test_the_next_live_waiter_gets_the_lock_of_a_dead_holder(cluster: TestCluster) -> None:
-    """Reliability 24: the holder leads, and dies; so does the first waiter; the second one is next."""
+    """The holder leads, and dies; so does the first waiter; the second one is next."""
     leader = await cluster.wait_for_consensus()
     voters = await cluster.wait_for_voters(3)
     first = await acquire(cluster.member(leader))

@@ -1,4 +1,4 @@
-"""Consensus controls of the test cluster: rows C of docs/internals/consensus-rows.md."""
+"""Consensus controls of the test cluster."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from tests.support.shared_log import (
 
 @pytest.mark.sockets
 async def test_two_clusters_run_side_by_side() -> None:
-    """C1: their members have ids, ports and folders of their own, and do not hear of each other."""
+    """Their members have ids, ports and folders of their own, and do not hear of each other."""
     config = ClusterConfig.local(data_dir=DISK, consistent=LOCAL)
     async with (
         TestCluster(3, world=SocketsWorld(), config=config) as one,
@@ -71,7 +71,7 @@ async def test_two_clusters_run_side_by_side() -> None:
 @pytest.mark.sim
 @pytest.mark.parametrize("size", [3, 5, 7])
 def test_a_leader_is_waited_for(size: int) -> None:
-    """C2: it is one of the members, and says so itself."""
+    """It is one of the members, and says so itself."""
 
     async def scenario(cluster: TestCluster) -> None:
         leader = await cluster.wait_for_leader(10.0)
@@ -84,7 +84,7 @@ def test_a_leader_is_waited_for(size: int) -> None:
 
 @consensus_test("simulated", size=2)
 async def test_waiting_for_a_leader_ends_and_says_what_members_saw(cluster: TestCluster) -> None:
-    """C2: two of three expected members found nothing."""
+    """Two of three expected members found nothing."""
     begun = cluster.now()
     with pytest.raises(AssertionError, match=r"a leader did not happen within 2\.0 s") as caught:
         await cluster.wait_for_leader(2.0)
@@ -96,7 +96,7 @@ async def test_waiting_for_a_leader_ends_and_says_what_members_saw(cluster: Test
 
 @consensus_test("simulated", size=3)
 async def test_consensus_is_of_all_running_members(cluster: TestCluster) -> None:
-    """C3: one that is cut off names nobody or somebody else, and is not passed over."""
+    """One that is cut off names nobody or somebody else, and is not passed over."""
     leader = await cluster.wait_for_consensus()
     cluster.isolate(leader)
     assert leader != await cluster.wait_for_consensus(among=others(cluster, leader))
@@ -111,7 +111,7 @@ async def test_consensus_is_of_all_running_members(cluster: TestCluster) -> None
 
 @consensus_test("simulated", size=3)
 async def test_a_killed_leader_is_followed_by_another_one_in_time(cluster: TestCluster) -> None:
-    """C4: within two election timeouts, in a higher term; over processes see row A3."""
+    """Within two election timeouts, in a higher term."""
     leader = await cluster.wait_for_consensus()
     term = await term_of(cluster, leader)
     killed_at = cluster.now()
@@ -125,7 +125,7 @@ async def test_a_killed_leader_is_followed_by_another_one_in_time(cluster: TestC
 
 @consensus_test("simulated", "processes", size=5, data_dir=DISK, consistent=FIVE)
 async def test_three_of_five_killed_have_no_leader_until_one_is_back(cluster: TestCluster) -> None:
-    """C5: and the log is what it was."""
+    """The log is then what it was."""
     await cluster.wait_for_voters(5)
     async with observer(cluster) as member:
         await append(member, *range(10))
@@ -146,7 +146,7 @@ async def test_three_of_five_killed_have_no_leader_until_one_is_back(cluster: Te
 @pytest.mark.slow
 @consensus_test("simulated", size=7, consistent=SEVEN)
 async def test_three_of_seven_followers_killed_change_nothing(cluster: TestCluster) -> None:
-    """C6: the same leader, in the same term, and it goes on."""
+    """The same leader, in the same term, and it goes on."""
     assert 7 == len(await cluster.wait_for_voters(7))
     leader = await cluster.wait_for_consensus()
     term = await term_of(cluster, leader)
@@ -163,7 +163,7 @@ async def test_three_of_seven_followers_killed_change_nothing(cluster: TestClust
 @pytest.mark.slow
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_two_leaders_of_five_can_die_and_not_the_third(cluster: TestCluster) -> None:
-    """C7: where nobody takes the place of the dead, three of five are the last majority."""
+    """Where nobody takes the place of the dead, three of five are the last majority."""
     await cluster.wait_for_voters(5)
     terms = []
     for _ in range(2):
@@ -184,7 +184,7 @@ async def test_two_leaders_of_five_can_die_and_not_the_third(cluster: TestCluste
 @pytest.mark.slow
 @consensus_test("simulated", size=5)
 async def test_a_third_leader_can_die_when_the_dead_were_given_up(cluster: TestCluster) -> None:
-    """C7: the leader takes the votes of those that are dead for `replace_after`; two of three are enough."""
+    """The leader takes the votes of those that are dead for `replace_after`; two of three are enough."""
     await cluster.wait_for_voters(5)
     for count in (5, 3):
         await cluster.wait_for_voters(count)
@@ -202,7 +202,7 @@ async def test_a_third_leader_can_die_when_the_dead_were_given_up(cluster: TestC
 @pytest.mark.slow
 @consensus_test("simulated", size=5)
 async def test_a_hundred_records_are_the_same_on_five_members(cluster: TestCluster) -> None:
-    """C8: in the state of each, in what each reads, and by the digests of the whole state."""
+    """In the state of each, in what each reads, and by the digests of the whole state."""
     await cluster.wait_for_voters(5)
     leader = await cluster.wait_for_consensus()
     await append(cluster.member(leader), *range(100))
@@ -214,7 +214,7 @@ async def test_a_hundred_records_are_the_same_on_five_members(cluster: TestClust
 
 @consensus_test("simulated", "processes", size=3, data_dir=DISK, consistent=PATIENT)
 async def test_a_follower_that_was_down_catches_up_in_order(cluster: TestCluster) -> None:
-    """C9, C21: with what was there before, and the ten that it missed, which the leader tells as its lag."""
+    """With what was there before, and the ten that it missed, which the leader tells as its lag."""
     follower, _ = others(cluster, await cluster.wait_for_consensus())
     missing = (await cluster.member(follower).raft()).replica
     async with observer(cluster) as member:
@@ -244,7 +244,7 @@ async def test_a_follower_that_was_down_catches_up_in_order(cluster: TestCluster
 @settings(max_examples=15)
 @given(messages=st.lists(st.binary(min_size=1, max_size=1024), min_size=1, max_size=50))
 def test_any_messages_replicate_equal_and_in_order(messages: list[bytes]) -> None:
-    """C10: 1 to 50 of 1 to 1024 bytes, on every member."""
+    """1 to 50 of 1 to 1024 bytes, on every member."""
 
     async def scenario(cluster: TestCluster) -> None:
         leader = await cluster.wait_for_consensus()
@@ -263,7 +263,7 @@ def test_any_messages_replicate_equal_and_in_order(messages: list[bytes]) -> Non
 async def test_members_in_processes_say_what_they_are_and_whether_they_live(
     cluster: TestCluster,
 ) -> None:
-    """C21, C22: by the member client and on the command line; also when one dies by itself."""
+    """By the member client and on the command line; also when one dies by itself."""
     leader = await cluster.wait_for_consensus()
     infos = {member.index: await member.raft() for member in cluster.members}
     assert ["follower", "follower", "leader"] == sorted(str(info.role) for info in infos.values())
@@ -303,7 +303,7 @@ def files_in(folder: str) -> list[str]:
 
 @pytest.mark.processes
 def test_a_test_that_fails_leaves_nothing_behind() -> None:
-    """C23: no process, port, folder or thread."""
+    """No process, port, folder or thread."""
     left: dict[str, list[Any]] = {"pids": [], "addresses": [], "folders": []}
     threads = threading.active_count()
 
@@ -335,7 +335,7 @@ def test_a_test_that_fails_leaves_nothing_behind() -> None:
 
 @given(alive=st.integers(0, 50), dead=st.integers(0, 50))
 def test_a_quorum_is_more_than_half(alive: int, dead: int) -> None:
-    """C24: two disjoint quorums do not exist; without voters there is none."""
+    """Two disjoint quorums do not exist; without voters there is none."""
     size = alive + dead
 
     assert is_quorum(alive, size) == (alive > size / 2)
@@ -347,7 +347,7 @@ def test_a_quorum_is_more_than_half(alive: int, dead: int) -> None:
 
 @consensus_test("simulated", size=3)
 async def test_voters_grow_to_five_and_shrink_to_three(cluster: TestCluster) -> None:
-    """C25, reliability 17: two join, then the leader and another one leave; nothing is lost."""
+    """Two join, then the leader and another one leave; nothing is lost."""
     await cluster.wait_for_voters(3)
     await append(cluster.member(0), "three")
     for _ in range(2):
@@ -366,7 +366,7 @@ async def test_voters_grow_to_five_and_shrink_to_three(cluster: TestCluster) -> 
 @pytest.mark.slow
 @consensus_test("simulated", size=3, data_dir=DISK, consistent=COMPACT)
 async def test_all_restart_from_a_snapshot_and_the_log_behind_it(cluster: TestCluster) -> None:
-    """C26: the log is cut off; what is in neither place twice is there once."""
+    """The log is cut off; what is in neither place twice is there once."""
     leader = await cluster.wait_for_consensus()
     await append(cluster.member(leader), *range(130))
     info = await cluster.member(leader).raft()
@@ -383,7 +383,7 @@ async def test_all_restart_from_a_snapshot_and_the_log_behind_it(cluster: TestCl
 
 @consensus_test("simulated", size=3, operation_timeout=1.0)
 async def test_a_lease_read_needs_no_majority_and_ends_with_the_lease(cluster: TestCluster) -> None:
-    """C27: asked on any member, answered by the leader; cut off, it refuses before others may lead."""
+    """Asked on any member, answered by the leader; cut off, it refuses before others may lead."""
     leader = await cluster.wait_for_consensus()
     await append(cluster.member(leader), "x")
     assert ["x"] == await read(cluster.member(others(cluster, leader)[0]), lease=True)

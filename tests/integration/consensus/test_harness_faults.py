@@ -1,4 +1,4 @@
-"""Consensus on a network that is cut, slow or lossy: rows C11 to C20 of docs/internals/consensus-rows.md."""
+"""Consensus on a network that is cut, slow or lossy."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def role_of(cluster: TestCluster, index: int) -> str | None:
 
 @consensus_test("simulated", "processes", size=5, consistent=FIVE, faults=True)
 async def test_three_of_five_go_on_and_two_do_not(cluster: TestCluster) -> None:
-    """C11: the side with the majority has a leader and commits; on the other one nothing is committed."""
+    """The side with the majority has a leader and commits; on the other one nothing is committed."""
     await cluster.wait_for_voters(5)
     old = await cluster.wait_for_consensus()
     small = [old, others(cluster, old)[0]]
@@ -73,7 +73,7 @@ async def test_three_of_five_go_on_and_two_do_not(cluster: TestCluster) -> None:
 async def test_an_isolated_leader_steps_down_and_what_it_did_not_commit_is_gone(
     cluster: TestCluster,
 ) -> None:
-    """C12: it steps down within one election timeout. The caller learns that the append may be lost."""
+    """It steps down within one election timeout. The caller learns that the append may be lost."""
     leader = await cluster.wait_for_consensus()
     await append(cluster.member(leader), "before")
     cluster.isolate(leader)
@@ -97,7 +97,7 @@ async def test_an_isolated_leader_steps_down_and_what_it_did_not_commit_is_gone(
 async def test_of_two_halves_of_six_only_the_one_with_more_voters_commits(
     cluster: TestCluster,
 ) -> None:
-    """C13: six members have five voters, so that three against three is no stalemate."""
+    """Six members have five voters, so that three against three is no stalemate."""
     voters = await cluster.wait_for_voters(5)
     voting = [member.index for member in cluster.members if member.name in voters]
     [silent] = others(cluster, *voting)
@@ -121,7 +121,7 @@ async def test_of_two_halves_of_six_only_the_one_with_more_voters_commits(
 @pytest.mark.slow
 @consensus_test("simulated", size=6, operation_timeout=1.0)
 async def test_of_three_thirds_of_six_none_commits(cluster: TestCluster) -> None:
-    """C13: no leader, nothing committed; healed, one leader and equal logs."""
+    """No leader, nothing committed; healed, one leader and equal logs."""
     await cluster.wait_for_voters(5)
     await append(cluster.member(0), "before")
     cluster.partition([0, 1], [2, 3], [4, 5])
@@ -140,7 +140,7 @@ async def test_of_three_thirds_of_six_none_commits(cluster: TestCluster) -> None
 @pytest.mark.slow
 @consensus_test("simulated", size=7, consistent=SEVEN)
 async def test_members_of_one_side_still_talk(cluster: TestCluster) -> None:
-    """C14: four of seven have a leader; the three see each other, and have none."""
+    """Four of seven have a leader; the three see each other, and have none."""
     await cluster.wait_for_voters(7)
     four, three = [0, 1, 2, 3], [4, 5, 6]
     cluster.partition(four, three)
@@ -160,7 +160,7 @@ async def test_members_of_one_side_still_talk(cluster: TestCluster) -> None:
 
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_a_leader_that_hears_nobody_is_replaced(cluster: TestCluster) -> None:
-    """C15, reliability 20: it sends on, which keeps the others quiet until it steps down."""
+    """It sends on, which keeps the others quiet until it steps down."""
     await cluster.wait_for_voters(5)
     leader = await cluster.wait_for_consensus()
     term = await term_of(cluster, leader)
@@ -181,7 +181,7 @@ async def test_a_leader_that_hears_nobody_is_replaced(cluster: TestCluster) -> N
 
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_a_leader_that_nobody_hears_is_replaced(cluster: TestCluster) -> None:
-    """C15, reliability 20: the other direction."""
+    """The other direction."""
     await cluster.wait_for_voters(5)
     leader = await cluster.wait_for_consensus()
     term = await term_of(cluster, leader)
@@ -201,7 +201,7 @@ async def test_a_leader_that_nobody_hears_is_replaced(cluster: TestCluster) -> N
 @pytest.mark.slow
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_a_follower_that_hears_nobody_raises_no_term(cluster: TestCluster) -> None:
-    """C15, reliability 19: for a minute, and when it is back: it asks before it campaigns."""
+    """For a minute, and when it is back: it asks before it campaigns."""
     await cluster.wait_for_voters(5)
     leader = await cluster.wait_for_consensus()
     term = await term_of(cluster, leader)
@@ -220,7 +220,7 @@ async def test_a_follower_that_hears_nobody_raises_no_term(cluster: TestCluster)
 @pytest.mark.slow
 @consensus_test("simulated", size=5, consistent=FIVE)
 async def test_a_network_that_flaps_leaves_one_leader_that_stays(cluster: TestCluster) -> None:
-    """C16: five times; one election for each at most, and none when it is over."""
+    """Five times; one election for each at most, and none when it is over."""
     await cluster.wait_for_voters(5)
     before = await term_of(cluster, await cluster.wait_for_consensus())
     for _ in range(5):
@@ -243,7 +243,7 @@ async def test_a_network_that_flaps_leaves_one_leader_that_stays(cluster: TestCl
 
 @consensus_test("simulated", size=3)
 async def test_latency_is_felt_by_each_append(cluster: TestCluster) -> None:
-    """C17: one way to a follower and one back; sockets and processes: test_link_faults.py."""
+    """One way to a follower and one back; sockets and processes: test_link_faults.py."""
     leader = await cluster.wait_for_consensus()
     member = cluster.member(leader)
     await append(member, "quick")
@@ -264,7 +264,7 @@ async def test_latency_is_felt_by_each_append(cluster: TestCluster) -> None:
 @pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_loss_and_narrow_links_lose_nothing(cluster: TestCluster) -> None:
-    """C17: a fifth of all packets lost, 100 kB a second."""
+    """A fifth of all packets lost, 100 kB a second."""
     leader = await cluster.wait_for_consensus()
     for index in others(cluster, leader):
         cluster.link(leader, index, loss=0.2, bandwidth=100_000.0)
@@ -277,7 +277,7 @@ async def test_loss_and_narrow_links_lose_nothing(cluster: TestCluster) -> None:
 
 @pytest.mark.sim
 def test_a_seed_gives_one_run() -> None:
-    """C18: step for step, faults included; another seed gives another one."""
+    """Step for step, faults included; another seed gives another one."""
 
     async def scenario(cluster: TestCluster) -> None:
         leader = await cluster.wait_for_consensus()
@@ -337,7 +337,7 @@ def test_a_seed_gives_one_run() -> None:
 def test_a_majority_that_is_connected_goes_on_and_nobody_else_does(
     size: int, seed: int, steps: list[tuple[str, int]]
 ) -> None:
-    """C19: after each kill, restart, cut; never two leaders in a term, nothing acknowledged is lost."""
+    """After each kill, restart, cut; never two leaders in a term, nothing acknowledged is lost."""
     config = replace(SEVEN if size == 7 else LOCAL, replace_after=600.0, expected_size=size)
 
     async def scenario(cluster: TestCluster) -> None:
@@ -444,7 +444,7 @@ GOES_ON = 6 * LOCAL.raft.election_timeout_max
 @pytest.mark.slow
 @pytest.mark.sim
 def test_elections_take_as_long_as_their_timeouts() -> None:
-    """C20: local, LAN and WAN settings, from the leader's death to the next leader."""
+    """Local, LAN and WAN settings, from the leader's death to the next leader."""
 
     def measure(raft: RaftConfig, seed: int) -> float:
         taken: list[float] = []

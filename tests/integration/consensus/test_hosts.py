@@ -172,7 +172,7 @@ async def wait_for_voters(address: str, count: int) -> None:
 async def test_the_documented_removal_of_hosts_keeps_a_counter(
     folder: Path, count: int, voters: int
 ) -> None:
-    """A host that only stops keeps its vote; see "Removing hosts" in `docs/several_hosts.md`."""
+    """A host that only stops keeps its vote; only a drain gives it up."""
     port = free_port()
     peers = [f"127.0.0.{host}:{port}" for host in range(1, count + 1)]
     async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Raft scenarios on whole nodes: rows A1 to A13 of docs/internals/consensus-rows.md."""
+"""Raft scenarios on whole nodes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ COMPACT = RaftConfig(snapshot_interval=50, snapshot_trailing=10)
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(10))
 def test_three_members_elect_one_leader_in_time(seed: int) -> None:
-    """A1: within two election timeouts of the founding; the others follow it, in the same term."""
+    """Within two election timeouts of the founding; the others follow it, in the same term."""
 
     async def scenario(cluster: TestCluster) -> None:
         starting = asyncio.ensure_future(cluster.add_member())
@@ -71,7 +71,7 @@ def test_three_members_elect_one_leader_in_time(seed: int) -> None:
 async def test_a_member_that_is_added_follows_the_leader_that_is_there(
     cluster: TestCluster,
 ) -> None:
-    """A2: neither leader nor term change; with five members it votes."""
+    """Neither leader nor term change; with five members it votes."""
     leader = await cluster.wait_for_consensus()
     term = (await cluster.member(leader).raft()).term
 
@@ -89,7 +89,7 @@ async def test_a_member_that_is_added_follows_the_leader_that_is_there(
 async def test_a_killed_leader_has_one_successor_and_two_kills_have_none(
     cluster: TestCluster,
 ) -> None:
-    """A3: in a higher term; the one that is left stops leading."""
+    """In a higher term; the one that is left stops leading."""
     leader = await cluster.wait_for_consensus()
     term = (await cluster.member(leader).raft()).term
     await cluster.kill(leader)
@@ -110,7 +110,7 @@ async def test_a_killed_leader_has_one_successor_and_two_kills_have_none(
 @pytest.mark.sim
 @pytest.mark.parametrize("seed", range(4))
 def test_no_term_has_two_leaders(seed: int) -> None:
-    """A4: whatever is cut, killed and restarted with its disk; nobody votes twice in a term."""
+    """Whatever is cut, killed and restarted with its disk; nobody votes twice in a term."""
 
     async def scenario(cluster: TestCluster) -> None:
         rng = Random(seed)
@@ -137,7 +137,7 @@ def test_no_term_has_two_leaders(seed: int) -> None:
 
 @consensus_test("simulated", size=3)
 async def test_a_replica_that_does_not_lead_names_the_leader(cluster: TestCluster) -> None:
-    """A7: it refuses to append; `node.consistent` goes to the leader instead, from every member."""
+    """It refuses to append; `node.consistent` goes to the leader instead, from every member."""
     leader = await cluster.wait_for_consensus()
     leads = await cluster.member(leader).raft()
     uuid = bytes.fromhex(leads.uuid)
@@ -162,7 +162,7 @@ async def test_a_replica_that_does_not_lead_names_the_leader(cluster: TestCluste
 async def test_an_append_without_a_majority_never_says_that_it_is_there(
     cluster: TestCluster,
 ) -> None:
-    """A7: only the leader's log has the entry. The caller gets `IndeterminateError` in time."""
+    """Only the leader's log has the entry. The caller gets `IndeterminateError` in time."""
     leader = await cluster.wait_for_consensus()
     member = cluster.member(leader)
     await append(member, "before")
@@ -181,7 +181,7 @@ async def test_an_append_without_a_majority_never_says_that_it_is_there(
 
 @consensus_test("simulated", size=3)
 async def test_each_member_sees_each_record_once_in_order(cluster: TestCluster) -> None:
-    """A8: those that subscribed from the beginning, while the leader is killed in the middle."""
+    """Those that subscribed from the beginning, while the leader is killed in the middle."""
     leader = await cluster.wait_for_consensus()
     first, second = (cluster.member(index) for index in others(cluster, leader))
     seen = [asyncio.ensure_future(collect(member, 40)) for member in (first, second)]
@@ -200,7 +200,7 @@ async def test_each_member_sees_each_record_once_in_order(cluster: TestCluster) 
 
 @consensus_test("simulated", "processes", size=3, data_dir=DISK)
 async def test_terms_and_records_survive_the_restart_of_all(cluster: TestCluster) -> None:
-    """A9: killed at once, power and all; what was acknowledged is applied again, terms go on."""
+    """Killed at once, power and all; what was acknowledged is applied again, terms go on."""
     leader = await cluster.wait_for_consensus()
     term = (await cluster.member(leader).raft()).term
     async with observer(cluster) as member:
@@ -225,7 +225,7 @@ async def test_terms_and_records_survive_the_restart_of_all(cluster: TestCluster
     consistent=ConsistentConfig.local(found_at_start=True, raft=COMPACT, replace_after=600.0),
 )
 async def test_a_member_that_fell_behind_the_log_gets_a_snapshot(cluster: TestCluster) -> None:
-    """A10: what it lacks is no longer in the log of anybody else."""
+    """What it lacks is no longer in the log of anybody else."""
     leader = await cluster.wait_for_consensus()
     victim = others(cluster, leader)[0]
     had = (await cluster.member(victim).raft()).last_index
@@ -246,7 +246,7 @@ async def test_a_member_that_fell_behind_the_log_gets_a_snapshot(cluster: TestCl
 
 @consensus_test("simulated", size=3)
 async def test_leadership_goes_to_the_member_that_is_named(cluster: TestCluster) -> None:
-    """A12: without a pause: the term rises by one, and nothing is lost."""
+    """Without a pause: the term rises by one, and nothing is lost."""
     leader = await cluster.wait_for_consensus()
     await append(cluster.member(leader), "before")
     term = (await cluster.member(leader).raft()).term
@@ -272,7 +272,7 @@ async def test_leadership_goes_to_the_member_that_is_named(cluster: TestCluster)
 
 @consensus_test("simulated", size=3)
 async def test_a_request_of_an_earlier_term_to_take_over_is_refused(cluster: TestCluster) -> None:
-    """A12: it comes from who led once; nobody campaigns."""
+    """It comes from who led once; nobody campaigns."""
     leader = await cluster.wait_for_consensus()
     term = (await cluster.member(leader).raft()).term
     follower = cluster.member(others(cluster, leader)[0])
@@ -294,7 +294,7 @@ async def test_a_request_of_an_earlier_term_to_take_over_is_refused(cluster: Tes
 @pytest.mark.slow
 @consensus_test("simulated", size=3)
 async def test_joiners_never_disturb_the_term(cluster: TestCluster) -> None:
-    """A13: three more members come, one of them twice; leader and term stay what they were."""
+    """Three more members come, one of them twice; leader and term stay what they were."""
     leader = await cluster.wait_for_consensus()
     term = (await cluster.member(leader).raft()).term
     leaders = Leaders(cluster)
@@ -313,7 +313,7 @@ async def test_joiners_never_disturb_the_term(cluster: TestCluster) -> None:
 
 @consensus_test("simulated", size=3)
 async def test_a_read_at_a_leader_that_stood_still_is_fresh(cluster: TestCluster) -> None:
-    """Reliability 12: others led and wrote while it was paused; what it answers then is theirs."""
+    """Others led and wrote while it was paused; what it answers then is theirs."""
     leader = await cluster.wait_for_consensus()
     old, new = cluster.member(leader), cluster.member(others(cluster, leader)[0])
     await append(old, "old")

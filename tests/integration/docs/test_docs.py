@@ -166,9 +166,9 @@ def check_command(words: list[str]) -> None:
         case ["cache", "check", app]:
             assert ":" in app  # Parsing it would import the reader's module.
         case ["cache", "runs", command, *arguments]:
-            from cache.cli.runs import runs
+            from cache.cli.commands import cli
 
-            runs.commands[command].make_context(command, arguments)
+            cli.commands["runs"].commands[command].make_context(command, arguments)
         case ["cache", "--app", name, command, *arguments]:
             parse_command(command, ["--app", name, *arguments])
         case ["cache", command, *arguments]:

@@ -1,13 +1,9 @@
-"""The catalogue of readings against the code, docs/metrics.md, `/metrics` and the Grafana dashboard.
-
-Run this module to rewrite the tables of the page.
-"""
+"""The catalogue of readings against the code, `/metrics`, the Grafana dashboard and the documented alerts."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
@@ -20,14 +16,13 @@ from cache.cluster.monitoring.readings import (
     COUNTERS,
     DURATIONS,
     GAUGES,
-    Reading,
     describe,
 )
 from cache.cluster.near.copies import COUNTS
 from cache.cluster.wire.packets import Drop
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-PAGE: Final = ROOT / "docs" / "metrics.md"
+PAGE: Final = ROOT / "docs" / "monitoring.md"
 PLAIN: Final = sorted(
     [*(describe(one, "counter") for one in COUNTERS), *(describe(one, "gauge") for one in GAUGES)]
 )
@@ -40,27 +35,6 @@ TOTALS: Final = (
 """The counters that their services keep themselves."""
 
 
-def page() -> str:
-    groups: dict[str, list[Reading]] = defaultdict(list)
-    for one in (*BY_TASK.values(), *ALL):
-        groups[one.name.partition(".")[0]].append(one)
-    lines = [
-        PAGE.read_text().partition("-->\n")[0] + "-->",
-        "",
-        "In `/metrics`, the counter `rpc.calls` is `cache_rpc_calls_total`, and the gauge `rpc.links` is",
-        "`cache_rpc_links`. Each has the label `member`. Those of `map` and `call` also have `map`,",
-        "and are not in `stats()`. Counters start at 0 with each member, or with the store of one host.",
-        "Those of `runs` have only `task`.",
-    ]
-    for group, readings in groups.items():
-        lines += ["", f"### {group}", "", "| reading | kind | meaning | when it rises |"]
-        lines += ["| --- | --- | --- | --- |"]
-        lines += [
-            f"| `{one.name}` | {one.kind} | {one.meaning} | {one.advice} |" for one in readings
-        ]
-    return "\n".join(lines) + "\n"
-
-
 @pytest.fixture
 async def scraped() -> str:
     config = ClusterConfig.local(
@@ -69,10 +43,6 @@ async def scraped() -> str:
     async with Node(config) as node:
         await node.map("users").set("ada", 1)
         return await node.observer().metrics()
-
-
-def test_the_page_is_up_to_date() -> None:
-    assert page() == PAGE.read_text(), "run python -m tests.integration.docs.test_metrics_page"
 
 
 def test_no_gauge_is_a_running_total() -> None:
@@ -96,7 +66,7 @@ def test_the_catalogue_has_exactly_the_counters_of_the_code() -> None:
 def test_a_member_serves_exactly_the_catalogue_with_its_texts(scraped: str) -> None:
     served = re.findall(r"# HELP (\w+) (.*)\n# TYPE \1 (\w+)", scraped)
 
-    assert sorted((one.prometheus_name, one.meaning, one.kind) for one in ALL) == served
+    assert sorted((one.prometheus_name, one.help, one.kind) for one in ALL) == served
     assert all(one.meaning.endswith(".") and one.advice.endswith(".") for one in ALL)
 
 
@@ -120,8 +90,9 @@ def test_grafana_asks_for_series_and_labels_that_a_member_serves(scraped: str) -
             assert used <= served[name], query
             is_rated = f"rate({name}" in query or f"increase({name}" in query
             assert name.endswith(("_total", "_bucket")) == is_rated, query
-    assert set(re.findall(r"`(cache_\w+)`", PAGE.read_text())) <= set(served)
 
 
-if __name__ == "__main__":
-    PAGE.write_text(page())
+def test_the_documented_alerts_name_readings_that_exist() -> None:
+    names = {one.prometheus_name for one in (*ALL, *BY_TASK.values())}
+
+    assert set() < set(re.findall(r"`(cache_\w+)`", PAGE.read_text())) <= names

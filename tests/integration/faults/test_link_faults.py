@@ -80,7 +80,7 @@ async def test_a_cut_stops_a_read_that_is_under_way_and_a_heal_lets_it_go_on(
 async def test_a_cut_in_one_direction_leaves_the_other_and_buries_nobody(
     cluster: TestCluster,
 ) -> None:
-    """C15: the third member is asked by those who do not hear each other, for longer than a suspicion."""
+    """The third member is asked by those who do not hear each other, for longer than a suspicion."""
     expected = {number: number for number in range(50)}
     await cluster.member(0).map("users").set_many(expected)
 
@@ -101,7 +101,7 @@ async def test_a_cut_in_one_direction_leaves_the_other_and_buries_nobody(
 async def test_the_side_of_two_of_three_serves_and_the_third_refuses(
     cluster: TestCluster,
 ) -> None:
-    """C11, C14: members of the same group still talk; after the heal all hold what the majority wrote."""
+    """Members of the same group still talk; after the heal all hold what the majority wrote."""
     users = [cluster.member(index).map("users") for index in range(3)]
     await users[0].set_many(dict.fromkeys(range(40), "before"))
     cluster.isolate(2)
@@ -346,7 +346,7 @@ async def test_without_the_proxy_a_network_fault_skips_the_test(cluster: TestClu
 async def test_a_test_that_fails_half_way_leaves_nothing(
     make: type[SocketsWorld | ProcessesWorld],
 ) -> None:
-    """C23: no task, no open file or socket, no process; with cuts, slow links and calls under way."""
+    """No task, no open file or socket, no process; with cuts, slow links and calls under way."""
     before, files, earlier = asyncio.all_tasks(), set(descriptors()), children()
 
     async def fail() -> None:

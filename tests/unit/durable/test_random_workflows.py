@@ -1,4 +1,4 @@
-"""Random workflows keep the promises of docs/job_guarantees.md under cancellations and takeovers.
+"""Random workflows keep the promises of docs/workflows.md under cancellations and takeovers.
 
 The `Ledger` outlives the workers, and learns only what the application's code can see.
 """

@@ -1,4 +1,4 @@
-"""Random workflows under few slots keep the promises of "Slots and locks" in docs/workflows.md."""
+"""Random workflows under few slots cannot deadlock, even with a lock around a step."""
 
 from __future__ import annotations
 

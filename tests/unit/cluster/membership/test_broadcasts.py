@@ -32,7 +32,7 @@ def test_retransmit_limit_grows_with_the_logarithm_of_the_cluster(members: int, 
 
 @pytest.mark.parametrize("limit", [1, 2, 5])
 def test_update_is_told_exactly_as_often_as_the_limit(limit: int) -> None:
-    """An update leaves the queue after `limit` sends (SWIM §4.1; memberlist C19)."""
+    """An update leaves the queue after `limit` sends (SWIM §4.1; memberlist)."""
     queue = a_queue("b")
 
     told = [names(queue.take(budget_bytes=UNLIMITED, limit=limit)) for _ in range(limit + 1)]
@@ -63,7 +63,7 @@ def test_newer_update_starts_its_count_anew() -> None:
 
 
 def test_update_told_least_goes_first() -> None:
-    """Fresh news has precedence over repeated news (SWIM §4.1; memberlist C20)."""
+    """Fresh news has precedence over repeated news (SWIM §4.1; memberlist)."""
     queue = a_queue("b")
     queue.take(budget_bytes=UNLIMITED, limit=5)
     queue.put(a_member("c").id, an_update(a_member("c")))

@@ -1,4 +1,4 @@
-"""Rows of docs/internals/membership.md that no other test shows, one machine at a time."""
+"""Rules that other membership libraries test too, one machine at a time."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ DOGPILE = GossipConfig(
 
 
 def test_a_suspicion_that_ran_out_buries_once() -> None:
-    """C03: the timer never fires twice."""
+    """The timer never fires twice."""
     view = a_view(B)
     view.suspect(B, A.id, 0.0)
     view.expire_suspicions(3.0)
@@ -69,7 +69,7 @@ def test_a_suspicion_that_ran_out_buries_once() -> None:
 def test_a_lone_accuser_waits_for_others_only_where_there_are_enough(
     members: int, seconds: float
 ) -> None:
-    """C34: with up to four members nobody could confirm; from five on the longest time applies."""
+    """With up to four members nobody could confirm; from five on the longest time applies."""
     view = a_view(*(B, C, D, E, F)[: members - 1], gossip=DOGPILE)
 
     view.suspect(B, A.id, 0.0)
@@ -78,7 +78,7 @@ def test_a_lone_accuser_waits_for_others_only_where_there_are_enough(
 
 
 def test_each_confirmation_brings_the_death_closer_by_less() -> None:
-    """C34: 7.5, 6.038 and 5 s with one, two and three confirmations; a fourth changes nothing."""
+    """7.5, 6.038 and 5 s with one, two and three confirmations; a fourth changes nothing."""
     view = a_view(B, C, D, E, F, a_member("g"), gossip=DOGPILE)
     view.suspect(B, A.id, 0.0)
 
@@ -91,7 +91,7 @@ def test_each_confirmation_brings_the_death_closer_by_less() -> None:
 
 
 def test_whoever_doubts_itself_hears_a_suspect_before_a_burst_of_accusers_buries_it() -> None:
-    """T8: members whose traffic was held up accuse in one burst, a millisecond before the answers come."""
+    """Members whose traffic was held up accuse in one burst, a millisecond before the answers come."""
     deadlines = []
     for failures in (0, 7):
         view = a_view(B, C, D, E, F)
@@ -105,7 +105,7 @@ def test_whoever_doubts_itself_hears_a_suspect_before_a_burst_of_accusers_buries
 
 
 def test_a_refuted_suspicion_is_no_new_member() -> None:
-    """C22: the same incarnation keeps the suspicion, a higher one clears it without a join."""
+    """The same incarnation keeps the suspicion, a higher one clears it without a join."""
     view = a_view(B, C)
     view.suspect(B, C.id, 0.0)
     view.receive(an_update(B), 0.1)
@@ -122,7 +122,7 @@ def test_a_refuted_suspicion_is_no_new_member() -> None:
 
 
 def test_the_highest_accusation_possible_wraps_nothing() -> None:
-    """C62, S13: one below the limit is refuted at the limit; at the limit the counter stays."""
+    """One below the limit is refuted at the limit; at the limit the counter stays."""
     view = a_view(B)
     view.members.set_local(incarnation=INCARNATION_MAX - 2)
     view.receive(an_update(replace(A, state=SUSPECT, incarnation=INCARNATION_MAX - 1), B), 1.0)
@@ -135,7 +135,7 @@ def test_the_highest_accusation_possible_wraps_nothing() -> None:
 
 
 def test_a_member_that_cannot_refute_any_more_says_so() -> None:
-    """C62: at the highest incarnation the others will declare it dead, so it warns the operator."""
+    """At the highest incarnation the others will declare it dead, so it warns the operator."""
     view = a_view(B)
     view.members.set_local(incarnation=INCARNATION_MAX)
 
@@ -147,7 +147,7 @@ def test_a_member_that_cannot_refute_any_more_says_so() -> None:
 @pytest.mark.parametrize("state", [ALIVE, SUSPECT, DEAD, LEFT])
 @pytest.mark.parametrize("about", [A, B])
 def test_a_great_jump_of_an_incarnation_is_implausible(about: Member, state: MemberState) -> None:
-    """S13: a member raises its own by one at a time, so few updates cannot exhaust the counter."""
+    """A member raises its own by one at a time, so few updates cannot exhaust the counter."""
     view = a_view(B)
 
     jump = replace(about, state=state, incarnation=INCARNATION_JUMP_MAX + 1)
@@ -158,7 +158,7 @@ def test_a_great_jump_of_an_incarnation_is_implausible(about: Member, state: Mem
 
 
 def test_a_jump_that_a_long_absence_explains_is_believed() -> None:
-    """S13: a member that was cut off for a long time has missed many refutations."""
+    """A member that was cut off for a long time has missed many refutations."""
     view = a_view(B)
 
     view.receive(an_update(replace(B, incarnation=INCARNATION_JUMP_MAX)), 1.0)
@@ -170,7 +170,7 @@ def test_a_jump_that_a_long_absence_explains_is_believed() -> None:
 
 
 def test_a_name_that_is_used_elsewhere_takes_nothing_over() -> None:
-    """C25, S15: a life is known by its id, so a second one of a name is another member."""
+    """A life is known by its id, so a second one of a name is another member."""
     view = a_view(B)
     namesake = replace(a_member("b", generation=2, seniority=5), address=Address("z:1"))
 
@@ -182,7 +182,7 @@ def test_a_name_that_is_used_elsewhere_takes_nothing_over() -> None:
 
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_a_name_that_two_live_members_use_is_told_to_everybody(name: str) -> None:
-    """C85, S15: to the two themselves, too; nobody is hindered."""
+    """To the two themselves, too; nobody is hindered."""
     view = a_view(B)
     namesake = replace(a_member(name, generation=2, seniority=5), address=Address("z:1"))
 
@@ -203,7 +203,7 @@ def test_a_predecessor_at_the_own_address_is_no_conflict_of_names() -> None:
 
 
 def test_a_restart_at_the_same_address_is_no_conflict_of_names() -> None:
-    """S15: the older life is over, however recently it died."""
+    """The older life is over, however recently it died."""
     view = a_view(B)
 
     view.receive(an_update(a_member("b", generation=2, seniority=5)), 1.0)
@@ -212,7 +212,7 @@ def test_a_restart_at_the_same_address_is_no_conflict_of_names() -> None:
 
 
 def test_a_name_is_free_at_once_after_a_leave() -> None:
-    """C26: a member that left can reuse its name at another address."""
+    """A member that left can reuse its name at another address."""
     view = a_view(B)
     view.receive(an_update(replace(B, state=LEFT, incarnation=1)), 1.0)
     reborn = replace(a_member("b", generation=2, seniority=5), address=Address("z:1"))
@@ -223,7 +223,7 @@ def test_a_name_is_free_at_once_after_a_leave() -> None:
 
 
 def test_the_address_a_member_tells_counts_not_where_its_packets_come_from() -> None:
-    """C45: behind a translated address peers see the advertised one."""
+    """Behind a translated address peers see the advertised one."""
     swim = a_swim(C)
     outside = replace(a_packet(B, an_update(B)), source=Address("nat:9"))
 
@@ -234,7 +234,7 @@ def test_the_address_a_member_tells_counts_not_where_its_packets_come_from() -> 
 
 
 def test_a_changed_tag_reaches_every_member() -> None:
-    """C51: metadata is visible on all sides, and so is its update."""
+    """Metadata is visible on all sides, and so is its update."""
     mesh = Mesh(*"abcd")
     mesh.run(5.0)
 
@@ -246,7 +246,7 @@ def test_a_changed_tag_reaches_every_member() -> None:
 
 
 def test_both_sides_of_an_exchange_know_everybody() -> None:
-    """C44: after one push-pull both have the union of what they knew."""
+    """After one push-pull both have the union of what they knew."""
     one, other = a_swim(B, C), a_swim(D, local="b")
     views = [[m.to_record() for m in swim.view.members.all()] for swim in (one, other)]
 
@@ -261,7 +261,7 @@ def test_both_sides_of_an_exchange_know_everybody() -> None:
 
 
 def test_a_lone_other_member_is_probed_each_time() -> None:
-    """C09: with one active member every round is that member."""
+    """With one active member every round is that member."""
     members = MemberList(A, Random(7), members_max=8)
     members.put(B, 0.0)
 
@@ -269,7 +269,7 @@ def test_a_lone_other_member_is_probed_each_time() -> None:
 
 
 def test_three_pings_in_a_packet_get_three_answers() -> None:
-    """C38: each part is handled. S3: the acks share a packet, so it is no larger than the request."""
+    """Each part is handled. The acks share a packet, so it is no larger than the request."""
     swim = a_swim(B)
 
     swim.handle(a_packet(B, *(Ping(sequence=n, target=A.id) for n in (1, 2, 3))), 0.1)
@@ -282,7 +282,7 @@ def test_three_pings_in_a_packet_get_three_answers() -> None:
 
 
 def test_a_stranger_is_answered_with_nothing_but_the_acknowledgement() -> None:
-    """S3: news would make the answer larger than the question, for an address of his choice."""
+    """News would make the answer larger than the question, for an address of his choice."""
     swim = a_swim(B)
     swim.view.broadcasts.put(B.id, an_update(B))
 
@@ -293,7 +293,7 @@ def test_a_stranger_is_answered_with_nothing_but_the_acknowledgement() -> None:
 
 
 def test_newcomers_of_one_packet_are_bounded() -> None:
-    """S14: a packet of 64 KiB cannot fill the list; what is left out comes with the next one."""
+    """A packet of 64 KiB cannot fill the list; what is left out comes with the next one."""
     swim = a_swim(B)
     crowd = [a_member(f"m{number:03}") for number in range(2 * NEW_MEMBERS_MAX)]
 
@@ -307,7 +307,7 @@ def test_newcomers_of_one_packet_are_bounded() -> None:
 
 
 def test_a_relay_is_not_asked_about_itself() -> None:
-    """C66: a member that can answer such a request also answers direct pings."""
+    """A member that can answer such a request also answers direct pings."""
     swim = a_swim(B)
 
     swim.handle(a_packet(B, PingRequest(5, A.id, A.address)), 0.1)
@@ -318,7 +318,7 @@ def test_a_relay_is_not_asked_about_itself() -> None:
 
 
 def test_packets_in_ones_own_name_change_no_member() -> None:
-    """C66: what claims to come from or to ask about this member itself is no state."""
+    """What claims to come from or to ask about this member itself is no state."""
     swim = a_swim(B, C)
 
     swim.handle(a_packet(A, an_update(A), PingRequest(5, A.id, A.address), Ack(5)), 0.1)
@@ -332,7 +332,7 @@ def test_packets_in_ones_own_name_change_no_member() -> None:
 
 
 def test_probing_goes_on_after_a_target_left_in_the_middle_of_its_probe() -> None:
-    """C71: the cycle that came to nothing leaves no timer, and the next one starts on time."""
+    """The cycle that came to nothing leaves no timer, and the next one starts on time."""
     swim = a_swim(B, C)
     swim.tick(1.0)
     [(to, _)] = sent(swim.take_outputs(), Ping)
@@ -349,7 +349,7 @@ def test_probing_goes_on_after_a_target_left_in_the_middle_of_its_probe() -> Non
 
 @pytest.mark.parametrize("state", [DEAD, LEFT])
 def test_nobody_is_asked_about_a_target_that_went_during_its_probe(state: MemberState) -> None:
-    """C71: neither relays nor the stream, and the silence is held against nobody."""
+    """Neither relays nor the stream, and the silence is held against nobody."""
     swim = a_swim(B, C, D)
     swim.view.members.probe_next(B.id)
     swim.tick(1.0)
@@ -366,7 +366,7 @@ def test_nobody_is_asked_about_a_target_that_went_during_its_probe(state: Member
 
 
 def test_the_dead_are_tried_again_and_again_and_nobody_else_is() -> None:
-    """C69: contact with a dead member re-arms itself; the live and the departed are left alone."""
+    """Contact with a dead member re-arms itself; the live and the departed are left alone."""
     config = a_config(GossipConfig(rejoin_interval=5.0, push_pull_interval=10_000.0))
     swim = Swim(A, config, CODEC, Random(7))
     for member in (replace(B, state=DEAD), C, replace(D, state=LEFT)):
@@ -394,7 +394,7 @@ class OneWayMesh(Mesh):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_member_that_only_hears_is_removed_and_nobody_healthy_is(seed: int) -> None:
-    """C79: what it sends is lost; it cannot accuse others, and cannot refute."""
+    """What it sends is lost; it cannot accuse others, and cannot refute."""
     mesh = OneWayMesh(*"abcde", seed=seed, streams=False)
     mesh.run(3.0)
     mesh.cut = {("d", other): None for other in "abce"}
@@ -408,7 +408,7 @@ def test_a_member_that_only_hears_is_removed_and_nobody_healthy_is(seed: int) ->
 
 
 def test_an_address_is_joined_again_as_often_as_one_likes() -> None:
-    """C81: every life after a crash is taken in, and only the last one counts."""
+    """Every life after a crash is taken in, and only the last one counts."""
     mesh = Mesh(*"abc")
 
     for generation in range(2, 6):

@@ -1,4 +1,4 @@
-"""Rows of docs/internals/membership.md that need many machines and a faulty network."""
+"""Rules of membership that need many machines and a faulty network."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def a_world(size: int, seed: int, *, loss: float = 0.0) -> World:
 
 
 def test_sixteen_members_joined_in_a_chain_know_each_other_in_a_quarter_second() -> None:
-    """C60: each joins through the one before it, with timers of 20 ms."""
+    """Each joins through the one before it, with timers of 20 ms."""
     world = World(1)
     fast = GossipConfig(
         probe_interval=0.02, probe_timeout=0.01, gossip_interval=0.02, push_pull_interval=0.2
@@ -35,7 +35,7 @@ def test_sixteen_members_joined_in_a_chain_know_each_other_in_a_quarter_second()
 
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_half_of_all_packets_lost_for_half_a_minute_lose_nobody(seed: int) -> None:
-    """C77: ten members; streams and relays carry what packets do not."""
+    """Ten members; streams and relays carry what packets do not."""
     world = a_world(10, seed, loss=0.5)
 
     world.run(30.0)
@@ -46,7 +46,7 @@ def test_half_of_all_packets_lost_for_half_a_minute_lose_nobody(seed: int) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [4, 3])
 def test_survivors_of_many_crashes_at_once_agree_on_exactly_the_survivors(share: int) -> None:
-    """C78: a quarter, then a third of 24 members stop in the same instant."""
+    """A quarter, then a third of 24 members stop in the same instant."""
     world = a_world(24, share)
     victims = list(world.hosts.values())[::share]
 
@@ -60,7 +60,7 @@ def test_survivors_of_many_crashes_at_once_agree_on_exactly_the_survivors(share:
 
 @pytest.mark.slow
 def test_joins_and_crashes_at_the_same_time_end_in_one_view() -> None:
-    """C78: eight join while four of sixteen stop."""
+    """Eight join while four of sixteen stop."""
     world = a_world(16, 5)
 
     for number in range(16, 24):
@@ -76,7 +76,7 @@ def test_joins_and_crashes_at_the_same_time_end_in_one_view() -> None:
     ("cut", "limit"), [(5.0, 35.0), (30.0, 35.0), (120.0, 65.0), (600.0, 65.0)]
 )
 def test_a_cut_of_any_length_heals_by_itself(cut: float, limit: float) -> None:
-    """C84: all views are equal again within the limits of T7."""
+    """All views are equal again within `limit`."""
     world = a_world(16, 1)
 
     world.split(lambda number: number % 2)
@@ -87,7 +87,7 @@ def test_a_cut_of_any_length_heals_by_itself(cut: float, limit: float) -> None:
 
 
 def test_a_loop_blocked_for_ten_seconds_buries_nobody_else_and_comes_back() -> None:
-    """C85: the blocked member is taken for dead, which it is for its callers; then it refutes."""
+    """The blocked member is taken for dead, which it is for its callers; then it refutes."""
     world = a_world(16, 2)
     blocked = list(world.hosts.values())[5]
 
@@ -101,7 +101,7 @@ def test_a_loop_blocked_for_ten_seconds_buries_nobody_else_and_comes_back() -> N
 
 
 def test_a_join_makes_few_members_send_their_whole_list() -> None:
-    """T6: only members that the joining member queries, or contacts before they know it, send lists."""
+    """Only members that the joining member queries, or contacts before they know it, send lists."""
     world = World(1, weigh=True)
     world.form(64)
     world.run(3.0)

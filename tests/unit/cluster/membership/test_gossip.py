@@ -46,7 +46,7 @@ def forget_outputs(view: MemberView) -> None:
 
 
 def test_unknown_member_is_welcomed() -> None:
-    """Alive of an unknown member adds it, says so, and passes it on (memberlist C21)."""
+    """Alive of an unknown member adds it, says so, and passes it on (memberlist)."""
     view = a_view(C)
 
     view.receive(an_update(B), 1.0)
@@ -135,7 +135,7 @@ def test_higher_incarnation_brings_a_member_back(state: MemberState) -> None:
 
 
 def test_mere_update_is_no_change_of_the_members() -> None:
-    """A higher incarnation with the same record is passed on silently (memberlist C22)."""
+    """A higher incarnation with the same record is passed on silently (memberlist)."""
     view = a_view(B)
 
     view.receive(an_update(a_member("b", 1)), 1.0)
@@ -411,7 +411,7 @@ def test_each_buried_member_is_told_itself() -> None:
 
 
 def test_recently_dead_member_is_gossiped_to() -> None:
-    """Gossip reaches the dead for a while, so the wrongly buried refute (memberlist C44)."""
+    """Gossip reaches the dead for a while, so the wrongly buried refute (memberlist)."""
     view = a_view(C)
     view.members.put(a_member("b", 0, DEAD), 1.0)
     view.broadcasts.put(D.id, an_update(D))
@@ -456,7 +456,7 @@ def test_remote_death_counts_as_suspicion_only() -> None:
 
 
 def test_merge_takes_in_what_is_later() -> None:
-    """Alive by incarnation, unknown ones join, implausible ones are skipped (memberlist C31)."""
+    """Alive by incarnation, unknown ones join, implausible ones are skipped (memberlist)."""
     view = a_view(a_member("b", 3), a_member("c", 3))
     bad = msgspec.structs.replace(D.to_record(), seniority=0)
 

@@ -94,7 +94,7 @@ def test_what_was_noted_about_a_member_goes_with_it() -> None:
 
 
 def test_an_acknowledgement_of_somebody_who_was_not_asked_does_not_count() -> None:
-    """Only the target, or a relay that was asked, can say that the target lives (C65)."""
+    """Only the target, or a relay that was asked, can say that the target lives."""
     b, c = a_member("b"), a_member("c")
     swim = a_swim(b)
     swim.tick(1.0)
@@ -108,7 +108,7 @@ def test_an_acknowledgement_of_somebody_who_was_not_asked_does_not_count() -> No
 
 
 def test_a_foreign_record_of_the_same_incarnation_is_overtaken() -> None:
-    """Otherwise, members that received the foreign record first would keep it (C24)."""
+    """Otherwise, members that received the foreign record first would keep it."""
     view = a_view()
 
     view.receive(an_update(replace(view.local, weight=7)), 1.0)
@@ -117,7 +117,7 @@ def test_a_foreign_record_of_the_same_incarnation_is_overtaken() -> None:
 
 
 def test_a_name_that_writes_lines_of_its_own_into_the_log_is_implausible() -> None:
-    """Ids and addresses are logged (S19)."""
+    """Ids and addresses are logged."""
     assert (
         member_from_record(replace(a_member("b"), id=MemberId("b#1\nforged")).to_record()) is None
     )

@@ -115,7 +115,7 @@ async def exchange(service: MembershipService, other: Member) -> None:
 
 
 async def test_equal_views_are_compared_and_not_sent(net: Net) -> None:
-    """T6: at rest an exchange costs a few bytes, however many members there are."""
+    """At rest an exchange costs a few bytes, however many members there are."""
     a, metrics = await net.start(A, C)
     b, _ = await net.start(B, C)
     for service in (a, b):  # Each has the final record of the other.
@@ -129,7 +129,7 @@ async def test_equal_views_are_compared_and_not_sent(net: Net) -> None:
 
 
 async def test_views_that_differ_are_exchanged_in_full(net: Net) -> None:
-    """C44: afterwards both sides know everybody."""
+    """Afterwards both sides know everybody."""
     a, _ = await net.start(A, C)
     b, _ = await net.start(B, D)
 
@@ -230,7 +230,7 @@ async def test_a_member_without_a_sign_of_others_serves_alone(net: Net) -> None:
 
 
 async def test_members_are_counted_by_state(net: Net) -> None:
-    """C44: a gauge for each state, beside the one of all that are live."""
+    """A gauge for each state, beside the one of all that are live."""
     a, metrics = await net.start(A, B, C)
     for member, state in ((C, SUSPECT), (D, DEAD), (E, LEFT)):
         a._swim.view.members.put(replace(member, state=state), 1.0)
@@ -243,7 +243,7 @@ async def test_members_are_counted_by_state(net: Net) -> None:
 
 
 async def test_events_that_found_the_inbox_full_are_a_metric(net: Net) -> None:
-    """S18: a flood is seen from outside."""
+    """A flood is seen from outside."""
     a, metrics = await net.start(A, B)
     payload = CODEC.seal(Packet(sender=B.id, parts=[Ack(1)]))
 
@@ -281,7 +281,7 @@ async def test_lag_is_in_every_packet_and_a_metric(net: Net) -> None:
 async def test_what_needs_an_operator_is_a_warning(
     net: Net, caplog: pytest.LogCaptureFixture, event: str, level: int
 ) -> None:
-    """C62, S15: all other events are logged at a lower level."""
+    """All other events are logged at a lower level."""
     a, metrics = await net.start(A)
 
     with caplog.at_level(logging.INFO):

@@ -530,7 +530,7 @@ def test_relay_without_an_answer_says_so_in_time() -> None:
 
 
 def test_late_answer_is_relayed_after_a_nack() -> None:
-    """A nack does not consume the relay, a later ack still passes (memberlist C39)."""
+    """A nack does not consume the relay, a later ack still passes (memberlist)."""
     swim = a_swim(B, C)
     swim.handle(a_packet(B, PingRequest(77, C.id, C.address)), 0.0)
     [(_, ping)] = sent(swim.take_outputs(), Ping)
@@ -542,7 +542,7 @@ def test_late_answer_is_relayed_after_a_nack() -> None:
 
 
 def test_relay_forgets_a_request_in_the_end() -> None:
-    """Relay state expires, so a very late ack is not forwarded (memberlist C39)."""
+    """Relay state expires, so a very late ack is not forwarded (memberlist)."""
     swim = a_swim(B, C)
     swim.handle(a_packet(B, PingRequest(77, C.id, C.address)), 0.0)
     [(_, ping)] = sent(swim.take_outputs(), Ping)
@@ -698,7 +698,7 @@ def test_peers_that_are_no_members_are_tried_again_and_again() -> None:
 
 
 def test_dead_member_is_tried_again() -> None:
-    """Both sides of a split buried each other: contact with the dead heals it (foca C69)."""
+    """Both sides of a split buried each other: contact with the dead heals it (foca)."""
     swim = a_swim(a_member("b", 0, DEAD), a_member("c", 0, LEFT))
 
     swim._rejoin(10.0)

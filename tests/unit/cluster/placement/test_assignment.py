@@ -1,4 +1,4 @@
-"""Placement: the properties that reference/membership.md §4.4 asks for."""
+"""Placement: even shares, little movement, and replicas in different zones."""
 
 from __future__ import annotations
 

@@ -97,7 +97,7 @@ def test_starts_as_a_follower_of_its_saved_term() -> None:
 
 
 def test_reports_only_what_the_message_proved_equal() -> None:
-    """Paper §5.3: entries after those of the message may be another leader's (seed A6)."""
+    """Paper §5.3: entries after those of the message may be another leader's."""
     outputs = step(machine(2, 2, 2), append((1, 1), (LogEntry(2, 2),)))
 
     assert AppendReply(GROUP, ME, 5, True, 2) == only(outputs, Send).message

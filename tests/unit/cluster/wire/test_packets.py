@@ -212,7 +212,7 @@ def test_size_is_checked_before_anything_else(length: int, expected: Drop) -> No
 @pytest.mark.parametrize(("pings", "accepted"), [(PINGS_MAX, True), (PINGS_MAX + 1, False)])
 @pytest.mark.parametrize("ping", PARTS[:2], ids=["ping", "request"])
 def test_pings_per_packet_are_bounded(ping: Part, pings: int, accepted: bool) -> None:
-    """One small packet cannot cause many: three pings are answered (memberlist C38), no more."""
+    """One small packet cannot cause many: three pings are answered (memberlist), no more."""
     packet = Packet(sender="a#1", parts=[ping] * pings)
 
     assert (packet if accepted else Drop.TOO_MANY_PINGS) == OPEN.open(OPEN.seal(packet))
