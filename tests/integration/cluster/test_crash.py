@@ -1,4 +1,4 @@
-"""A member crashes without leaving the cluster."""
+"""With k replicas in sync, the crash of k - 1 members loses no acknowledged write."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A member joins a cluster that is in use."""
+"""A join to a cluster that is in use loses nothing, and restarts no time to live."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""A member leaves gracefully."""
+"""A graceful leave loses nothing, and restarts no time to live."""
 
 import asyncio
 

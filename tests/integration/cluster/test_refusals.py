@@ -1,4 +1,4 @@
-"""Rejected joins and malformed input."""
+"""Nobody joins, reads or writes without the secret, and malformed input changes nothing."""
 
 import asyncio
 import socket

@@ -225,7 +225,7 @@ async def test_terms_and_records_survive_the_restart_of_all(cluster: TestCluster
     consistent=ConsistentConfig.local(found_at_start=True, raft=COMPACT, replace_after=600.0),
 )
 async def test_a_member_that_fell_behind_the_log_gets_a_snapshot(cluster: TestCluster) -> None:
-    """What it lacks is no longer in the log of anybody else."""
+    """The entries that it lacks are no longer in the log of anybody else."""
     leader = await cluster.wait_for_consensus()
     victim = others(cluster, leader)[0]
     had = (await cluster.member(victim).raft()).last_index

@@ -1,4 +1,4 @@
-"""The runs of a worker that dies, falls silent or leaves."""
+"""The runs of a worker that dies, falls silent or leaves continue elsewhere, and repeat no recorded step."""
 
 import asyncio
 from contextlib import suppress

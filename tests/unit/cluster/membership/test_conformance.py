@@ -318,7 +318,7 @@ def test_a_relay_is_not_asked_about_itself() -> None:
 
 
 def test_packets_in_ones_own_name_change_no_member() -> None:
-    """What claims to come from or to ask about this member itself is no state."""
+    """A message that claims to come from this member, or asks about it, changes no state."""
     swim = a_swim(B, C)
 
     swim.handle(a_packet(A, an_update(A), PingRequest(5, A.id, A.address), Ack(5)), 0.1)
@@ -394,7 +394,7 @@ class OneWayMesh(Mesh):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_member_that_only_hears_is_removed_and_nobody_healthy_is(seed: int) -> None:
-    """What it sends is lost; it cannot accuse others, and cannot refute."""
+    """Its packets are lost; it cannot accuse others, and cannot refute."""
     mesh = OneWayMesh(*"abcde", seed=seed, streams=False)
     mesh.run(3.0)
     mesh.cut = {("d", other): None for other in "abce"}

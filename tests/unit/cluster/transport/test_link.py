@@ -221,7 +221,7 @@ async def test_disconnect_fails_the_calls_to_a_dead_peer(
 
 
 async def test_stopped_peer_is_found_by_its_silence(endpoints: Endpoints, raw: RawServer) -> None:
-    """Ping after 0.5 s, given up 3 s later: never the kernel's patience (design.md §9)."""
+    """Ping after 0.5 s, given up 3 s later: never the kernel's patience."""
     caller = await endpoints.member()
     call = caller.rpc.call(raw.address, GET, timeout=60)
     peer = await raw.greeted()
@@ -397,7 +397,7 @@ async def _still_serves(endpoints: Endpoints, server: Endpoint) -> bool:
 async def test_garbage_before_the_handshake_closes_only_that_stream(
     endpoints: Endpoints, data: bytes
 ) -> None:
-    """Nothing but a handshake is parsed before the handshake (design.md, invariant 8)."""
+    """Nothing but a handshake is parsed before the handshake."""
     server = await endpoints.member()
     server.rpc.register(Read, _echo)
     stranger = await endpoints.connect_raw(server.address)

@@ -56,7 +56,7 @@ def test_one_byte_at_a_time() -> None:
 
 @pytest.mark.parametrize("length", [0, 8, 101, 2**31, 2**32 - 1])
 def test_bad_length_is_refused_from_its_four_bytes(length: int) -> None:
-    """Nothing is set aside for a body before its length was judged (design.md, invariant 8)."""
+    """Nothing is set aside for a body before its length was judged."""
     parser = FrameParser(100)
 
     with pytest.raises(RemoteProtocolError, match=str(length)):
