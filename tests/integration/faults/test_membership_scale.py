@@ -20,7 +20,7 @@ from benchmarks.bench_membership import (
 
 
 def test_silent_crash_is_known_in_time_and_to_all_at_once() -> None:
-    """Of 16 members, half of the crashes are noticed in 5.6 s, and told to all in 0.1 s."""
+    """With 16 members, half of the crashes are noticed in 5.6 s, and told to all in 0.1 s."""
     samples = [sample for seed in range(60) for sample in crashes(16, 1, 1, seed)]
 
     assert statistics.median(first for first, _ in samples) <= 5.6
