@@ -108,7 +108,7 @@ tasks:
 
   test-structures:
     desc: Features built on distributed maps - locks, queries, topics, events, stores, clients; arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/structures -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/contract tests/integration/campaigns -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-consensus:
     desc: Raft groups on whole nodes - creation, elections, splits, restarts; arguments after -- go to pytest
@@ -136,7 +136,7 @@ tasks:
 
   test-servers:
     desc: Tests against servers and clients of other projects (Redis, etcd, Node.js, uvicorn); arguments after -- go to pytest
-    cmds: ["{{.PYTHON}} -m pytest tests/integration/servers -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
+    cmds: ["{{.PYTHON}} -m pytest tests/integration/discovery tests/integration/monitoring tests/integration/redis_backend tests/integration/redis_port -m '{{.ONLY}}' --share={{.TEST_SHARE | default 1}} --slice={{.SLICE}} -n {{.JOBS}} --dist worksteal {{.CLI_ARGS}}"]
 
   test-deploy:
     desc: A reload, three hosts and examples/deploy as local processes, from a wheel in a fresh environment; arguments after -- go to pytest

@@ -31,10 +31,11 @@ import uvloop
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from tests.ports import free_port
+
 import cache
 from cache.cluster import ClusterClient, ClusterConfig, Node
 from cache.store.folder import Place
-from tests.ports import free_port
 
 VALUE = b"v" * 100
 KEYS = [f"product:{number}" for number in range(6000)]

@@ -25,13 +25,14 @@ from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.rivals import awaited, blocking, hit_counters
-from benchmarks.support import optional, print_table, resident_bytes, write_json
 from cache.clock import SystemClock
-from cache.local import LocalCache
 from cache.local.cache import PolicyName
 from cache.local.eviction import POLICIES
 from cache.local.store import Store
+
+from benchmarks.rivals import awaited, blocking, hit_counters
+from benchmarks.support import optional, print_table, resident_bytes, write_json
+from cache.local import LocalCache
 
 SEED: Final = 11
 KEY_COUNT: Final = 10_000

@@ -31,6 +31,8 @@ from typing import Any, Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from tests.ports import free_port
+
 from benchmarks.bench_storage import bare
 from benchmarks.support import (
     MissingServerError,
@@ -42,7 +44,6 @@ from benchmarks.support import (
 )
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config.consistent import ConsistentConfig
-from tests.ports import free_port
 
 MEMBERS: Final = 3
 WRITERS: Final = 64

@@ -20,6 +20,9 @@ from typing import Final
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
+from cache.demo.processes import ProcessGroup
+from tests.ports import free_port
+
 from benchmarks.support import (
     MissingServerError,
     print_table,
@@ -27,8 +30,6 @@ from benchmarks.support import (
     run,
     write_json,
 )
-from cache.demo.processes import ProcessGroup
-from tests.ports import free_port
 
 SECRET: Final = "benchmark"
 CLIENTS: Final = 50

@@ -29,8 +29,9 @@ from typing import Any, Final, NamedTuple
 ROOT: Final = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from benchmarks.support import print_table, redis_server, resident_bytes  # noqa: E402
 from tests.integration.postgres_server import PROGRAMS, postgres_server  # noqa: E402
+
+from benchmarks.support import print_table, redis_server, resident_bytes  # noqa: E402
 
 # Any: the objects of libraries that may be missing.
 

@@ -11,24 +11,26 @@ import os
 import re
 import shutil
 import signal
+import sys
 import zlib
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
-from tests.support.documented_names import is_documented
 from tests.support.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 
 INTEGRATION = Path(__file__).parent / "integration"
-QUICK = {INTEGRATION / "docs", INTEGRATION / "releases"}
+QUICK = {
+    INTEGRATION / name
+    for name in ("campaigns", "contract", "contract/features", "docs", "releases")
+}
 """These folders mark their slow tests themselves."""
 
 SLICED = re.compile(
     r"tests/unit/cluster/(?!consistent|monitoring|storage)"  # One host uses these three, too.
-    r"|tests/integration/(consensus|faults|structures)/"
+    r"|tests/integration/(consensus|discovery|faults|monitoring)/"
     r"|tests/integration/cluster/(?!test_(formation|replication|crash|leave|join)\.py)"
-    r"|tests/integration/servers/test_(gevent|uwsgi|workers)\.py"
 )
 """The tests that `--share` thins out: those of members, apart from the basic life of a cluster."""
 
@@ -38,6 +40,10 @@ EXAMPLES = int(os.environ.get("HYPOTHESIS_EXAMPLES", "100"))
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=EXAMPLES)
 settings.register_profile("ci", settings.get_profile("default"), derandomize=True)
 settings.load_profile("ci" if os.environ.get("CI") else "default")
+
+# Without compiled files, each of the hundreds of processes that tests start would compile the package.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 # A shell ignores SIGINT in its background jobs, but some tests interrupt themselves or their children.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -55,25 +61,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slice", type=int, default=0, help="which of the N slices to run")
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker that no test states itself."""
-    config.addinivalue_line(
-        "markers", "documented: its file imports only documented names of cache"
-    )
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark tests by their folder and their imports, and skip Redis tests if redis-server is missing."""
+    """Mark tests by their folder, and skip Redis tests if redis-server is missing."""
     _keep_slice(config, items)
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
     redis_is_missing = shutil.which("redis-server") is None
-    documented = set(filter(is_documented, {item.path for item in items}))
     for item in items:
-        if item.path in documented:
-            item.add_marker(pytest.mark.documented)
         if INTEGRATION in item.path.parents and item.path.parent not in QUICK:
-            item.add_marker(pytest.mark.cluster)
             if not item.get_closest_marker("sim") and not item.get_closest_marker("smoke"):
                 item.add_marker(pytest.mark.slow)
         if redis_is_missing and item.get_closest_marker("redis") is not None:

@@ -100,7 +100,7 @@ class ClusterEvents:
         Under partition: each side sees the other one leave.
         Loss is reported by: `EventsMissed`. The queue holds `queue_max` events, 1,024 by default.
             A full queue discards the oldest.
-        Tested by: tests/integration/structures/test_cluster_events.py.
+        Tested by: tests/integration/cluster/test_cluster_events.py.
     """
 
     def __init__(self, queue_max: int = COUNT_MAX) -> None:

@@ -91,8 +91,8 @@ class RedisCache(ConnectedCache[V]):
             script reads tagged values and checks that their tag records still list them.
         Clocks: only the server's clock is used.
         Loss is reported by: nothing. Evicted or lost keys are absent.
-        Tested by: tests/unit/contract, tests/integration/servers/test_redis.py,
-            tests/integration/servers/test_redis_failover.py.
+        Tested by: tests/integration/contract, tests/integration/redis_backend/test_redis.py,
+            tests/integration/redis_backend/test_redis_failover.py.
 
     Values may be the types in `docs/caching.md`, or anything that the serializer accepts. Integers are
     always stored as digits, so that the server can increment them.

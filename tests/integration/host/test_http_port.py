@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import cache
 from cache.cluster.telemetry import instrument
-from tests.integration.servers.test_dashboard import command
+from tests.integration.monitoring.test_dashboard import command
 from tests.support.browser import browser, needs_chromium
 from tests.support.http_client import fetch, free_address
 from tests.support.waiting import eventually

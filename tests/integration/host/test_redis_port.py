@@ -14,7 +14,7 @@ from redis.retry import Retry
 
 import cache
 from tests.integration.host.workers import until
-from tests.integration.servers.test_resp_parity import TRANSACTIONS, differences, replies
+from tests.integration.redis_port.test_resp_parity import TRANSACTIONS, differences, replies
 from tests.support.ports import free_port
 from tests.support.resp_client import RawClient, redis_server
 from tests.support.resp_script import sections

@@ -20,7 +20,7 @@ HISTORIES: Final = "tests/integration/cluster/test_histories.py"
 
 
 def _of(schedule: str, name: str, target: str, fault: Fault | tuple[Fault, ...]) -> Mutation:
-    test = "tests/integration/faults/test_campaign.py::test_schedule"
+    test = "tests/integration/campaigns/test_campaign.py::test_schedule"
     return Mutation(f"protocol: {name}", target, fault, f"{test}[{schedule}]")
 
 

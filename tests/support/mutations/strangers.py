@@ -12,7 +12,7 @@ from tests.support.mutations.faults import (
 )
 
 SEAL_TESTS: Final = "tests/unit/cluster/transport/test_seals.py"
-RESP_TESTS: Final = "tests/integration/servers/test_resp_limits.py"
+RESP_TESTS: Final = "tests/integration/redis_port/test_resp_limits.py"
 
 STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(

@@ -13,7 +13,7 @@ from cache.errors import UnavailableError
 from cache.features.loads.flights import Loaded
 from cache.local import LocalCache, NullCache
 from cache.values.keys import Key
-from tests.unit.contract.conftest import ManualClock
+from tests.support.clocks import ManualClock
 
 
 async def turns(count: int = 8) -> None:

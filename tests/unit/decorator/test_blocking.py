@@ -23,7 +23,7 @@ from cache.features.loads.waits import Waits
 from cache.values.durations import DEFAULT, Default, parse_ttl
 from cache.values.keys import Key, Ttl
 from tests.integration.host.workers import until
-from tests.unit.contract.conftest import ManualClock
+from tests.support.clocks import ManualClock
 from tests.unit.decorator.support import UNAVAILABLE, counts
 
 WAIT = 10.0

@@ -19,7 +19,7 @@ from cache.errors import (
     ConfigError,
 )
 from cache.local import LocalCache, NullCache
-from tests.unit.contract.conftest import ManualClock
+from tests.support.clocks import ManualClock
 from tests.unit.decorator.support import (
     World,
     reading,

@@ -10,7 +10,7 @@ import pytest
 from cache import LocalCache
 from cache.decorator import options, policy
 from cache.integrations.asgi import HttpCache, Message, Receive, Send
-from tests.unit.contract.conftest import ManualClock
+from tests.support.clocks import ManualClock
 from tests.unit.decorator.support import UNAVAILABLE, FlakyCache, turns
 
 

@@ -12,7 +12,7 @@ from cache import ConfigError, LocalCache, SyncCache, ValueType
 from cache.features.sliding_window import SLOT_COUNT, Hits, Verdict, slide
 from cache.integrations.rate import Limiter, SyncLimiter
 from cache.testing import TestCluster, run_cluster
-from tests.unit.contract.conftest import ManualClock
+from tests.support.clocks import ManualClock
 from tests.unit.test_sync import URLS, together
 
 

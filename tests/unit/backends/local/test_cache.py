@@ -16,7 +16,7 @@ from cache.backends.local.cache import PolicyName
 from cache.errors import CacheError, ClosedError, CodecError, ConfigError
 from cache.local import LocalCache, NullCache
 from cache.values.keys import Key
-from tests.unit.contract.conftest import ManualClock
+from tests.support.clocks import ManualClock
 
 POLICY_NAMES: list[PolicyName] = ["s3fifo", "lru", "wtinylfu"]
 

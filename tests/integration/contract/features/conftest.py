@@ -6,8 +6,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 
 import cache
-from tests.unit.contract.blocking import InThreads
-from tests.unit.contract.conftest import members
+from tests.integration.contract.blocking import InThreads
+from tests.integration.contract.conftest import members
 
 URLS = {
     "local": "local://",

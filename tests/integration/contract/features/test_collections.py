@@ -10,7 +10,7 @@ import pytest
 import cache
 from cache import CodecError, ConfigError, OverloadedError, WrongTypeError
 from cache.testing import RecordingStore
-from tests.unit.contract.features.conftest import listed, until
+from tests.integration.contract.features.conftest import listed, until
 
 NAMES = ["", "a", "b", "é", b"a", b"\xff", 1, -20]
 VALUES = [None, 0, "text", b"\x05", [1, {"a": 2.5}], dt.date(2020, 2, 29)]

@@ -6,7 +6,7 @@ import pytest
 
 from cache.cluster import MapPolicy
 from cache.errors import BatchError, LockTimeoutError, UnknownProcessorError, WrongTypeError
-from tests.integration.structures.support import (
+from tests.integration.cluster.callers import (
     CALLERS,
     CHANGES,
     KEYS,

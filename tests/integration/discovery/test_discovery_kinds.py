@@ -23,7 +23,7 @@ from cache.cluster.discovery.dns import Lookup
 from cache.cluster.ids import Address, format_address
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.running import WorldName
-from tests.integration.cluster.test_discovery import Board
+from tests.integration.discovery.test_discovery import Board
 from tests.support.dns_server import name_server
 from tests.support.ports import free_port
 from tests.support.waiting import eventually

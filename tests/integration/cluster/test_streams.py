@@ -3,7 +3,7 @@
 import pytest
 
 from cache.cluster import BEGINNING, EntryEvent, EventsMissed
-from tests.integration.structures.support import (
+from tests.integration.cluster.callers import (
     CALLERS,
     CHANGES,
     KEYS,

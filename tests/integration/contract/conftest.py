@@ -31,9 +31,10 @@ from cache.runtime.clock import SystemClock
 from cache.store.folder import Place
 from cache.store.store import Store
 from cache.sync import SyncCache
+from tests.integration.contract.blocking import NOT_FOR_THREADS, Awaited
+from tests.support.clocks import ManualClock
 from tests.support.redis_servers import RedisServer, RedisServers, cluster_url
 from tests.unit.cluster.transport.support import eventually
-from tests.unit.contract.blocking import NOT_FOR_THREADS, Awaited
 
 
 @dataclass(frozen=True)
@@ -48,24 +49,6 @@ class Subject:
 
 
 Maker = Callable[[], AbstractAsyncContextManager[Subject]]
-
-
-class ManualClock:
-    """A clock that moves only through `advance`."""
-
-    def __init__(self) -> None:
-        self.now = 1_000.25
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def wall(self) -> float:
-        return self.now
-
-    async def advance(self, seconds: float) -> None:
-        """Advance the clock and yield, because caches read the clock once per loop iteration."""
-        self.now += seconds
-        await asyncio.sleep(0)
 
 
 @asynccontextmanager

@@ -16,7 +16,7 @@ from cache import (
     UnknownProcessorError,
     WrongTypeError,
 )
-from tests.unit.contract.features.conftest import listed
+from tests.integration.contract.features.conftest import listed
 
 
 async def test_a_set_may_have_a_condition(shop):

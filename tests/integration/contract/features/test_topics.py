@@ -7,7 +7,7 @@ import pytest
 
 from cache import BEGINNING, ClosedError, CodecError, ConfigError, SyncCache
 from cache import open as open_cache
-from tests.unit.contract.features.conftest import listed, take
+from tests.integration.contract.features.conftest import listed, take
 
 
 async def test_a_message_reaches_every_subscriber_once_and_in_order(shop):

@@ -20,7 +20,7 @@ from cache.features.stores.config import MapStore, StoreConfig
 from cache.sync import SyncCache
 from cache.values.keys import Key
 from cache.values.serializers import Serializer, SignedPickle
-from tests.unit.contract.blocking import Awaited
+from tests.integration.contract.blocking import Awaited
 
 CONFIG = ClusterConfig.local(partition_count=8, leave_timeout=0.5)
 URL = "cluster://127.0.0.1:0/m?preset=local&partition_count=8"

@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 
 from cache import AtLeast, AtMost, Between, ConfigError, LessThan, MoreThan
-from tests.unit.contract.features.conftest import listed, until
+from tests.integration.contract.features.conftest import listed, until
 
 USERS = {
     "ada": {"age": 36, "home": {"city": "London"}},

@@ -7,7 +7,7 @@ import pytest
 from cache.cluster import StoreConfig
 from cache.errors import CacheError, ConfigError, IndeterminateError, StoreError
 from cache.testing import RecordingStore
-from tests.integration.structures.support import (
+from tests.integration.cluster.callers import (
     CALLERS,
     CHANGES,
     KEYS,

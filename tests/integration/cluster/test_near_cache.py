@@ -6,7 +6,7 @@ import pytest
 
 from cache.cluster import MapPolicy, NearCache
 from cache.errors import CacheError, ConfigError
-from tests.integration.structures.support import (
+from tests.integration.cluster.callers import (
     CALLERS,
     CHANGES,
     KEYS,

@@ -6,7 +6,7 @@ import pytest
 
 from cache import ConfigError, LockLostError, LockTimeoutError, RejectedError, SyncCache
 from cache import open as open_cache
-from tests.unit.contract.features.conftest import listed, until
+from tests.integration.contract.features.conftest import listed, until
 
 
 async def test_one_caller_holds_a_lock_and_tokens_rise(shop):

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cache import ClosedError, ConfigError, EntryEvent, EventsMissed, MapPolicy, SyncCache
-from tests.unit.contract.features.conftest import take
+from tests.integration.contract.features.conftest import take
 
 
 async def test_every_kind_of_event_is_heard_in_order(shop):

@@ -20,6 +20,7 @@ from cache.errors import (
     RemoteProtocolError,
     UnavailableError,
 )
+from tests.integration.contract.blocking import Awaited
 from tests.support.ports import free_port
 from tests.support.redis_servers import (
     IS_MISSING,
@@ -29,7 +30,6 @@ from tests.support.redis_servers import (
     cluster_url,
     join,
 )
-from tests.unit.contract.blocking import Awaited
 
 pytestmark = [
     pytest.mark.slow,

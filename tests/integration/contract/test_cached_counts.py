@@ -9,8 +9,8 @@ import pytest
 
 from cache import cached
 from cache.local import NullCache
-from tests.unit.contract.blocking import Awaited
-from tests.unit.contract.conftest import Subject
+from tests.integration.contract.blocking import Awaited
+from tests.integration.contract.conftest import Subject
 
 
 @pytest.mark.parametrize(

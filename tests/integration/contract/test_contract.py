@@ -12,8 +12,8 @@ import pytest
 
 from cache.errors import CodecError, WrongTypeError
 from cache.features.loads.flights import Loaded
+from tests.integration.contract.conftest import Subject
 from tests.unit.cluster.transport.support import eventually
-from tests.unit.contract.conftest import Subject
 
 KEYS: list[str | bytes | int] = ["a", b"a", 1, "1", -1, "", b"\xff", "ä", 2**70]
 VALUES: list[Any] = [None, 0, "text", b"bytes", [1, [2]], {"a": None}, 1.5, False]  # Any: each type
