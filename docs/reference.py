@@ -1,4 +1,4 @@
-"""Rewrites the tables of reference.md from the code: `python docs/reference.py`.
+"""Rewrites the tables of reference.md from the code: `python -m docs.reference`.
 
 The page marks each generated part with a comment, such as `<!-- options cache.cluster.TlsConfig tls. -->`,
 and ends it with `<!-- end -->`. The comment names a function of `PARTS` and its arguments.

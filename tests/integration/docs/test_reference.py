@@ -10,4 +10,4 @@ def test_the_generated_tables_are_current():
 
     is_current = script["PAGE"].read_text("utf-8") == script["current_page"]()
 
-    assert is_current, "docs/reference.md is out of date; run: python docs/reference.py"
+    assert is_current, "docs/reference.md is out of date; run: python -m docs.reference"
