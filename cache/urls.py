@@ -101,6 +101,14 @@ def open_cache(
     return scheme(parts, options)
 
 
+def cluster_config(url: str) -> ClusterConfig:
+    """Return the configuration with which `open_cache` would open a `cluster://` URL."""
+    from cache.cluster.urls import read_url  # noqa: PLC0415  # heavy
+
+    parts, folder = split_url(url), folder_of_tests()
+    return (read_url(*stand_in(parts, {}, folder)) if folder else read_url(parts, {}))[0]
+
+
 def _open_local(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
     from cache.backends.local import LocalCache  # noqa: PLC0415
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-
 import click
 
 from cache.cli.options import Target, target_options, typed
@@ -43,6 +41,8 @@ def dashboard(
     target: Target,
 ) -> None:
     """Serve the dashboard until Ctrl-C, and print its address. It outlasts restarts of the workers."""
+    import secrets
+
     from cache.cli.dashboard_server import serve
 
     work = work or target.url

@@ -118,7 +118,7 @@ def drain(wait: float, *, as_json: bool, target: Target) -> None:
     An application that contains the member keeps running without a cache, so stop it instead. The
     workers of a host go on with the other hosts.
     """
-    if target.app is not None and (target.find()[0] or not target.has_store()):
+    if target.app is not None and (target.find() or not target.has_store()):
         raise click.UsageError("drain stops one member: name it with --at instead of --app")
     receipt = call_member(target, lambda member: member.drain(timeout=wait))
     say(json.dumps(receipt) if as_json else describe_receipt(receipt))

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from cache.cli.options import Target
-from cache.cli.visit import Visit
-from cache.cluster.client.client import ClusterClient
-from cache.cluster.client.member import RemoteMember
-from cache.cluster.config import TlsConfig
-from cache.cluster.ids import Address
-from cache.cluster.monitoring.host_reports import ADDRESS as STORE
+from cache.cluster.ids import STORE, Address
 from cache.cluster.monitoring.observer import Observer
 from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, UnavailableError
+
+if TYPE_CHECKING:
+    from cache.cli.connections import Connections
+    from cache.cli.visit import Visit
+    from cache.cluster.client.member import RemoteMember
 
 # Any: MessagePack values, in this whole module.
 
@@ -29,8 +29,7 @@ class Members:
     def __init__(self, target: Target, *, member_timeout: float = MEMBER_TIMEOUT) -> None:
         self._target = target
         self._member_timeout = min(member_timeout, target.timeout)
-        self._secret = target.secret
-        self._client: ClusterClient | None = None
+        self._connections: Connections | None = None
         self._visit: Visit | None = None
         self.observer = Observer(self.inspect, self._seeds)
 
@@ -44,7 +43,7 @@ class Members:
         problem: Exception = UnavailableError("no worker has joined")
         seeds, timeout = self._seeds(), self._target.timeout
         for address in seeds:
-            member = await self._member(
+            member = self._member(
                 address, timeout if address == seeds[-1] else self._member_timeout
             )
             try:
@@ -52,43 +51,37 @@ class Members:
             except (*NO_RESPONSE, ClosedError) as error:
                 problem = error
             else:
-                return await self._member(address, timeout)
+                return self._member(address, timeout)
         raise problem
 
     async def review(self, action: Literal["pending", "approve", "reject"], name: str) -> Any:
         """List or decide requests to join, at any member that the observer knows."""
         await self.observer.view()
-        member = await self._member(self.observer.seed, self._target.timeout)
+        member = self._member(self.observer.seed, self._target.timeout)
         return await member.review_joins(action, name)
 
     async def close(self) -> None:
         """Close the connections."""
-        if self._client is not None:
-            await self._client.close()
+        if self._connections is not None:
+            await self._connections.close()
 
     def _seeds(self) -> list[Address]:
-        found, secret = self._target.find()
-        self._secret = secret or self._secret
-        return list(map(Address, found)) or [STORE] * self._target.has_store()
+        return list(map(Address, self._target.find())) or [STORE] * self._target.has_store()
 
     async def inspect(self, address: Address, what: str) -> Any:
         """Return the report `what` of the member at `address`. Raises `CacheError` if it does not respond."""
-        return await (await self._member(address, self._member_timeout)).inspect(what)
+        return await self._member(address, self._member_timeout).inspect(what)
 
-    async def _member(self, address: Address, timeout: float) -> RemoteMember | Visit:
-        """Return the member at `address`. New workers may have a new secret, which needs a new client."""
-        if address == STORE and (app := self._target.app) is not None:
-            self._visit = self._visit or Visit(app, self._target.directory, self._target.timeout)
+    def _member(self, address: Address, timeout: float) -> RemoteMember | Visit:
+        target = self._target
+        if address == STORE and target.app is not None:
+            from cache.cli.visit import Visit
+
+            self._visit = self._visit or Visit(target.app, target.directory, target.timeout)
             return self._visit
-        old = client = self._client
-        if client is None or client.config.secret != self._secret:
-            files: Any = self._target.tls
-            client = self._client = ClusterClient(
-                [address],
-                cluster_name=self._target.cluster_name,
-                secret=self._secret,
-                tls=files and TlsConfig(**files),
-            )
-            if old is not None:
-                await old.close()
-        return client.member(address, timeout=timeout)
+        from cache.cli.connections import Connections
+
+        self._connections = self._connections or Connections(
+            cluster_name=target.cluster_name, secret=target.secret, tls=target.tls
+        )
+        return self._connections.member(address, timeout=timeout)

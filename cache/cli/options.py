@@ -62,15 +62,15 @@ class Target:
         """The URL of the application's siblings; None without an application."""
         return self.app and siblings_url(self.app, self.directory)
 
-    def find(self) -> tuple[list[str], str | None]:
-        """Return the addresses to try now, and the secret."""
+    def find(self) -> list[str]:
+        """Return the addresses to try now."""
         if self.app is None:
-            return [self.at], self.secret
+            return [self.at]
         from cache.cluster.hosting.files import MemberFiles
 
         files = MemberFiles(self._place(self.app).of_member())
         card = files.running_card()
-        return [card.local] if card and card.local else [], self.secret
+        return [card.local] if card and card.local else []
 
     def has_store(self) -> bool:
         """Return whether the application has a store on this host."""
@@ -91,7 +91,7 @@ class Target:
 
     def describe_failure(self, reason: str) -> str:
         """Return the message for a cluster that does not respond."""
-        if self.app is not None and not self.find()[0] and not self.has_store():
+        if self.app is not None and not self.find() and not self.has_store():
             others = ", ".join(self._stored_apps(self.app))
             return (
                 f"cluster://siblings/{self.app} has no store here, and no worker of it is running"

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 from cache.backends.host import Host
-from cache.cluster.client.gateway import call_method
+from cache.cluster.client.methods import call_method
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.monitoring.host_reports import Reports

@@ -19,6 +19,9 @@ MemberId = NewType("MemberId", str)
 Address = NewType("Address", str)
 """`host:port` (`[v6]:port` for IPv6); the same port number serves UDP packets and TCP streams."""
 
+STORE: Final = Address("local")
+"""Stands for the address of a host without `peers`, which listens nowhere."""
+
 PROCESS_TAG: Final = "process"
 """Member tag of a member inside an application, which a drain would leave without its cache."""
 
@@ -47,6 +50,11 @@ def tagged_hostname(tags: Mapping[str, str]) -> str | None:
 def member_name(member: MemberId) -> str:
     """Return the name part of a member id."""
     return member.rpartition(GENERATION_SEPARATOR)[0]
+
+
+def replica_member(replica: str) -> str:
+    """Return the name of the member that has `replica`."""
+    return replica.rpartition("/")[0]
 
 
 def parse_address(text: str) -> tuple[str, int]:

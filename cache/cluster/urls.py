@@ -11,7 +11,6 @@ from dataclasses import MISSING, fields, replace
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import SplitResult, unquote
 
-from cache.backends.host import HostCache
 from cache.cluster.config import (
     ClusterConfig,
     ConsistentConfig,
@@ -107,6 +106,8 @@ def from_url(parts: SplitResult, given: Mapping[str, Any]) -> ClusterCache[Any]:
 
 def _cache(config: ClusterConfig, name: str, of_map: Values) -> ClusterCache[Any]:
     if config.is_one_host:
+        from cache.backends.host import HostCache
+
         return cast("ClusterCache[Any]", HostCache(config, name, **of_map))
     from cache.cluster.hosting.settings import runs_apart
 

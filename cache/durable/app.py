@@ -10,11 +10,8 @@ from collections.abc import Callable, Coroutine
 from dataclasses import Field
 from datetime import datetime
 from types import TracebackType
-from typing import Any, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
-from cache.api import Cache
-from cache.cluster.discovery.etcd import EtcdPeers
-from cache.cluster.node import Node
 from cache.durable.catalog import Catalog, EntitySpec, TaskSpec
 from cache.durable.check import Difference, differences
 from cache.durable.client import Client
@@ -42,7 +39,12 @@ from cache.errors import ConfigError, require
 from cache.runtime.asyncio_cleanup import anyio_shield
 from cache.runtime.background import wait_for
 from cache.runtime.forks import watch
-from cache.sync import SyncCache
+
+if TYPE_CHECKING:
+    from cache.api import Cache
+    from cache.cluster.discovery.etcd import EtcdPeers
+    from cache.cluster.node import Node
+    from cache.sync import SyncCache
 
 # Any: the application's functions, in this whole module.
 

@@ -9,8 +9,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from cache.cluster.config.checks import require_at_most
-from cache.cluster.config.limits import MIB
-from cache.cluster.transport.inbound import AGE_MAX
+from cache.cluster.config.limits import AGE_MAX, MIB
 from cache.durable.placement import WEIGHT_MAX, check_labels, check_resources
 from cache.errors import ConfigError, require
 from cache.values.durations import parse_ttl

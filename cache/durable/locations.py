@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import re
 from importlib.util import find_spec
+from typing import TYPE_CHECKING
 
-from cache.backends.host import HostCache
-from cache.cluster.discovery.etcd import EtcdPeers
 from cache.cluster.discovery.siblings import Siblings
-from cache.cluster.node import Node
-from cache.cluster.opened import ClusterCache
 from cache.durable.databases.base import Location
 from cache.durable.databases.host.location import OnHost
-from cache.durable.databases.memory import InMemory
 from cache.errors import ConfigError
-from cache.sync import SyncCache
-from cache.urls import open_cache
+from cache.urls import cluster_config, open_cache
 from cache.values.options import SECRET
+
+if TYPE_CHECKING:
+    from cache.cluster.config import ClusterConfig
+    from cache.cluster.discovery.etcd import EtcdPeers
+
+# ruff: noqa: PLC0415  (psycopg is an extra, and work on one host needs neither a cache nor a member)
 
 
 def location_of(
@@ -36,15 +37,25 @@ def location_of(
     if isinstance(where, str) and scheme in ("postgresql", "postgres"):
         if find_spec("psycopg") is None:
             raise ConfigError("postgresql:// needs psycopg 3; install cachegrid[postgresql]")
-        from cache.durable.databases.postgres.location import InPostgres  # noqa: PLC0415  # psycopg is an extra.
+        from cache.durable.databases.postgres.location import InPostgres
 
         where = re.sub(r"^([^?]*\w)/+(?=\?|$)", r"\1", where)
         return InPostgres.of(where, name, keeper)
     if keeper is not None:
         raise ConfigError("keeper= applies only to a postgresql:// URL; leave it out")
-    source: object = open_cache(str(where)) if scheme in ("local", "cluster") else where
     if scheme == "local":
+        from cache.durable.databases.memory import InMemory
+
+        open_cache(str(where))  # It checks the options.
         return InMemory()
+    if scheme == "cluster" and _is_on_host(config := cluster_config(str(where))):
+        return OnHost.of(config, name)
+    from cache.backends.host import HostCache
+    from cache.cluster.node import Node
+    from cache.cluster.opened import ClusterCache
+    from cache.sync import SyncCache
+
+    source: object = open_cache(str(where)) if scheme == "cluster" else where
     if isinstance(source, SyncCache):
         source = source.cache
     if not isinstance(source, (Node, ClusterCache, HostCache)):
@@ -53,11 +64,12 @@ def location_of(
             f"{given} cannot store durable work; write cluster://siblings/APP, another cluster:// URL,"
             " postgresql://…, or local:// for tests, or pass a Node"
         )
-    config = source.config
-    if isinstance(source, HostCache) or (
-        isinstance(config.discovery, Siblings) and not config.peers
-    ):
-        return OnHost.of(config, name)
-    from cache.durable.databases.raft.location import OnCluster  # noqa: PLC0415  # heavy
+    if isinstance(source, HostCache) or _is_on_host(source.config):
+        return OnHost.of(source.config, name)
+    from cache.durable.databases.raft.location import OnCluster
 
     return OnCluster.of(source, name, is_own=scheme is not None, memory=memory)
+
+
+def _is_on_host(config: ClusterConfig) -> bool:
+    return isinstance(config.discovery, Siblings) and not config.peers

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 
-from cache.cluster.raft.directory import replica_member
+from cache.cluster.ids import replica_member
 from cache.cluster.raft.status import GroupInfo
 from cache.errors import CacheError
 from cache.testing.members import MemberHandle

@@ -8,7 +8,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from cache.api import CacheEntry
 from cache.cluster.client.client import ClientStats, ClusterClient
-from cache.cluster.client.gateway import call_method
+from cache.cluster.client.methods import call_method
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.maps import DistributedMap
 from cache.cluster.node import Node

@@ -6,13 +6,14 @@ addresses, but the command line must also work through one forwarded port.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 import msgpack
 
 from cache.cluster.client.member import pack, unpack
 from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
+from cache.cluster.client.methods import call_method
 from cache.cluster.maps import DistributedMap
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.cluster.wire.registry import Reply
@@ -85,15 +86,3 @@ class Gateway:
 
     async def _on_drain(self, message: Drain, peer: Peer) -> Reply:
         return Inspected(result=msgpack.packb(await self._drain()))
-
-
-async def call_method(
-    entries: object, method: str, arguments: Mapping[str, Any]
-) -> Any:  # Any: as the map's method
-    """Call a map method by name. Positional arguments are under the key "positional".
-
-    The items of an asynchronous iterator are returned as a list.
-    """
-    named = {name: value for name, value in arguments.items() if name != "positional"}
-    called = getattr(entries, method)(*arguments.get("positional", ()), **named)
-    return [one async for one in called] if isinstance(called, AsyncIterator) else await called

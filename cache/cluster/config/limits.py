@@ -12,6 +12,9 @@ from cache.values.options import read_fields
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
 
+AGE_MAX: Final = 50.0
+"""Maximum seconds from sending a request to handling it. `REPLY_SECONDS` of results must cover it."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LimitsConfig:

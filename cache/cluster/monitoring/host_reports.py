@@ -5,11 +5,11 @@ from __future__ import annotations
 import socket
 import sys
 import time
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakKeyDictionary
 
 from cache.cluster.discovery.siblings import Siblings
-from cache.cluster.ids import Address
+from cache.cluster.ids import STORE, Address
 from cache.cluster.monitoring.census import Census, take_census
 from cache.cluster.monitoring.figures import Figures
 from cache.cluster.monitoring.meter import Meter
@@ -34,9 +34,6 @@ from cache.store.stating import AT, ReadSettings
 if TYPE_CHECKING:
     from cache.backends.host import Host
 
-ADDRESS: Final = Address("local")
-"""Stands for the address of a member that listens nowhere."""
-
 
 def observer_of(host: Host) -> Observer:
     """Return an observer of a host. Rates are None at the first look."""
@@ -45,7 +42,7 @@ def observer_of(host: Host) -> Observer:
     async def query(_: Address, what: str) -> object:
         return reports.report(what)
 
-    return Observer(query, lambda: [ADDRESS])
+    return Observer(query, lambda: [STORE])
 
 
 def report(host: Host, what: str) -> Any:  # Any: MessagePack values
@@ -158,7 +155,7 @@ class Reports:
         return {
             "id": self._name,
             "name": self._name,
-            "address": ADDRESS,
+            "address": STORE,
             "zone": config.zone,
             "host": config.host,
             "state": "alive",
@@ -241,6 +238,6 @@ class Reports:
             "partition": 0,
             "epoch": 0,
             "owner": self._name,
-            "address": ADDRESS,
+            "address": STORE,
             "copies": [],
         }

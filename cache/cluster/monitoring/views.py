@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import Final, get_args
 
-from cache.cluster.ids import PROCESS_TAG, Address
+from cache.cluster.ids import PROCESS_TAG, Address, replica_member
 from cache.cluster.monitoring.histogram import add_up, percentiles, quantile
 from cache.cluster.monitoring.report_types import (
+    NOT_CREATED,
     RECENT,
     EventReport,
     GroupReport,
@@ -39,8 +40,6 @@ from cache.cluster.monitoring.view_types import (
     VoterRow,
 )
 from cache.cluster.monitoring.words import listed, many, span
-from cache.cluster.raft.directory import replica_member
-from cache.cluster.raft.status import NOT_CREATED
 from cache.errors import CodecError
 from cache.values.codec import decode_key
 

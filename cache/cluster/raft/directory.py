@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final, TypeVar
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name
+from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name, replica_member
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.messages import ReplicaId
@@ -126,11 +126,6 @@ def request_timeout(config: ConsistentConfig) -> float:
 def replica_id(member_name: str, log_id: str) -> ReplicaId:
     """Return the id of the replica with the log `log_id` on a member."""
     return ReplicaId(f"{member_name}/{log_id}")
-
-
-def replica_member(replica: str) -> str:
-    """Return the name of the member that has `replica`."""
-    return replica.rpartition("/")[0]
 
 
 def replica_store(replica: str) -> str:

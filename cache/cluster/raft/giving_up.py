@@ -18,8 +18,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from cache.cluster.ids import MemberId, member_name
-from cache.cluster.raft.directory import replica_member
+from cache.cluster.ids import MemberId, member_name, replica_member
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.hosted_group import HostedGroup

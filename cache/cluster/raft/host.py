@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Final
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.ids import MemberId
+from cache.cluster.ids import MemberId, replica_member
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.changes import everyone, is_voter
 from cache.cluster.raft.copies import DatabaseCopies
-from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
+from cache.cluster.raft.directory import MemberDirectory, replica_store
 from cache.cluster.raft.files import Files
 from cache.cluster.raft.founder import Founder
 from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, group_count, group_names

@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.ids import MemberId
-from cache.cluster.raft.directory import MemberDirectory, replica_member, replica_store
+from cache.cluster.ids import MemberId, replica_member
+from cache.cluster.raft.directory import MemberDirectory, replica_store
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import (
     Enlisted,

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
 
 from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, ReplicaId, encode
 from cache.cluster.raft.outputs import HardState, Persisted, Role
-
-NOT_CREATED: Final = "it is not created yet"
-"""The start of `GroupInfo.waits_for` while callers wait for a group that does not exist."""
 
 
 def bootstrap(voters: tuple[str, ...]) -> Persisted:

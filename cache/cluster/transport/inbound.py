@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from cache.cluster.config.limits import AGE_MAX
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.transport.backlog import (
     CHECK_INTERVAL,
@@ -45,9 +46,6 @@ logger = GuardedLogger(__name__)
 
 STEP_BYTES: Final = 256
 """Bytes of requests that count as one step of `Turns`."""
-
-AGE_MAX: Final = 50.0
-"""Maximum seconds from sending a request to handling it. `REPLY_SECONDS` of results must cover it."""
 
 ECHO_INTERVAL_MIN: Final = 5.0
 """Minimum seconds between two ECHO frames that follow pings."""

@@ -9,7 +9,7 @@ from dataclasses import asdict, fields
 from typing import Any, TypeVar
 
 from cache.cluster.client.client import ClusterClient
-from cache.cluster.client.gateway import call_method
+from cache.cluster.client.methods import call_method
 from cache.cluster.config import ClusterConfig
 from cache.cluster.node import Node
 from cache.cluster.storage.records import describe

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import asdict
 from typing import Any, TypeVar
 
-from cache.cluster.client.gateway import call_method
+from cache.cluster.client.methods import call_method
 from cache.cluster.config import ClusterConfig
 from cache.cluster.node import Node
 from cache.testing.worlds.base import UnsupportedFaultError

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import socket
@@ -15,11 +16,13 @@ from unittest.mock import Mock, patch
 import pytest
 from click.testing import CliRunner, Result
 
+import cache
 from cache.cli.commands import cli
 from cache.cli.options import Target
 from cache.cli.outcome import exit_code
-from cache.cluster import GroupInfo, Siblings
+from cache.cluster import ClusterConfig, GroupInfo, Node, Siblings
 from cache.cluster.urls import read_url
+from cache.durable import App
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -45,17 +48,17 @@ GROUP: dict[str, Any] = {
 
 
 class FakeClient:
-    """Stands in for `ClusterClient` and its `RemoteMember`; the results are set by the test."""
+    """Stands in for `Connections` and its `RemoteMember`; the results are set by the test."""
 
     opened: list[dict[str, Any]]  # Any: constructor arguments
     calls: list[tuple[str, str, dict[str, Any]]]  # Any: arguments of map methods
     results: dict[str, Any]  # Any: results, or an exception, by method or topic
 
-    def __init__(self, seeds: list[str], **options: object) -> None:
-        self.config = Mock(**options)
-        self.opened.append({"at": seeds[0], **options})
+    def __init__(self, **options: object) -> None:
+        self.options = options
 
     def member(self, address: str, *, timeout: float) -> Self:
+        self.opened.append({"at": address, **self.options})
         return self
 
     async def close(self) -> None:
@@ -88,7 +91,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> type[FakeClient]:
         calls: list[tuple[str, str, dict[str, Any]]] = []  # noqa: RUF012
         results: dict[str, Any] = {}  # noqa: RUF012
 
-    monkeypatch.setattr("cache.cli.members.ClusterClient", Fake)
+    monkeypatch.setattr("cache.cli.connections.Connections", Fake)
     for name in ("CACHE_AT", "CACHE_SECRET"):
         monkeypatch.delenv(name, raising=False)
     return Fake
@@ -193,6 +196,38 @@ def test_help_loads_nothing_heavy() -> None:
     )
 
     assert done.stdout.splitlines()[-1] == "[]"
+
+
+@pytest.mark.parametrize(
+    ("command", "unused"),
+    [
+        ("members --at 127.0.0.1:{port}", "cache.features.maps"),
+        ("--app shop --directory {folder} members", "cache.cluster.transport.rpc"),
+        (
+            "runs list --app {url}",
+            "cache.features.maps",
+        ),
+    ],
+)
+async def test_a_short_command_loads_no_member(command: str, unused: str, tmp_path: Path) -> None:
+    url = f"cluster://siblings/shop?directory={tmp_path}&data_dir={tmp_path}"
+    program = (
+        "import sys\nfrom cache.cli import main\n"
+        "try: main()\nfinally: print(*sys.modules, file=sys.stderr)"
+    )
+    async with cache.open(url), App(url), Node(ClusterConfig.local()) as node:
+        arguments = command.format(
+            port=node.address.rpartition(":")[2], folder=tmp_path, url=url
+        ).split()
+        done = await asyncio.to_thread(
+            subprocess.run,
+            [sys.executable, "-c", program, *arguments],
+            capture_output=True,
+            text=True,
+        )
+
+    assert done.returncode == 0, done.stderr
+    assert not {unused, "cache.cluster.node", "aiohttp", "rich"} & set(done.stderr.split())
 
 
 # -- exit codes ----------------------------------------------------------------------------------
@@ -358,7 +393,7 @@ def test_raft_info_names_the_application_that_it_asked(
     fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With --app, the default of --at is not the member that answered."""
-    monkeypatch.setattr(Target, "find", lambda _: (["10.0.0.1:7400"], None))
+    monkeypatch.setattr(Target, "find", lambda _: ["10.0.0.1:7400"])
     fake.results["consensus"] = {"main": GROUP}
 
     printed = run("raft", "info", "--app", "shop").stdout
@@ -501,7 +536,7 @@ def test_target_comes_from_the_environment(
     run("incr", "k")
     run("incr", "k", "--at", "10.0.0.8:7400")
 
-    assert [options["at"] for options in fake.opened] == ["10.0.0.9:7400", "10.0.0.8:7400"]
+    assert {options["at"] for options in fake.opened} == {"10.0.0.9:7400", "10.0.0.8:7400"}
     assert fake.opened[0]["secret"] == "from the environment"
 
 
@@ -560,7 +595,7 @@ def test_a_member_that_is_starting_is_not_ready(fake: type[FakeClient]) -> None:
 def test_a_command_skips_a_worker_that_is_starting(
     fake: type[FakeClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cache.cli.options.Target.find", lambda _: (["a:1", "b:1"], None))
+    monkeypatch.setattr("cache.cli.options.Target.find", lambda _: ["a:1", "b:1"])
     monkeypatch.setattr(fake, "_answer", Mock(side_effect=[ClosedError("starting"), {}, 7]))
 
     assert "7\n" == run("--app", "shop", "incr", "visits").output
@@ -608,7 +643,7 @@ def test_a_frozen_worker_does_not_use_up_the_timeout(
         frozen = Mock(inspect=Mock(side_effect=OperationTimeoutError("no reply")))
         return frozen if address == "a:1" else self
 
-    monkeypatch.setattr(Target, "find", lambda _: (["a:1", "b:1", "c:1"], None))
+    monkeypatch.setattr(Target, "find", lambda _: ["a:1", "b:1", "c:1"])
     monkeypatch.setattr(fake, "member", member)
 
     assert 0 == run("set", "k", "v", "--app", "shop", "--timeout", "60").exit_code
