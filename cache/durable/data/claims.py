@@ -102,6 +102,8 @@ class Choice:
         """The next instant at which time alone lets this worker start a run."""
         self.has_left_some = False
         """Whether it has left runs to less busy workers."""
+        self.has_backlog = False
+        """Whether it has left runs only for lack of room."""
         self._tables, self._worker, self._workers = tables, worker, workers
         self._offer, self._is_greedy = workers[worker], is_greedy
         self._room = msgspec.structs.replace(room, resources=dict(room.resources))
@@ -133,6 +135,7 @@ class Choice:
                     heapq.heappush(heap, self._entry(line))
             elif line.lane.queue is not None:  # No later run of the queue may pass.
                 self._places[line.lane.queue] = 0
+        self.has_backlog = not self.has_left_some and any(line.runs for line in lines)
         for task in sorted(rated):
             self._tables.write(
                 "INSERT INTO jobs_rates VALUES (?, ?) ON CONFLICT (task) DO UPDATE SET due = excluded.due",

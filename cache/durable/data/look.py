@@ -51,6 +51,7 @@ class Found(msgspec.Struct, array_like=True):
     pause: float = math.inf
     """Seconds after which time alone gives the next look more."""
     has_left_some: bool = False
+    has_backlog: bool = False
 
 
 class Look(Operation[Found], frozen=True):
@@ -84,6 +85,7 @@ class Look(Operation[Found], frozen=True):
         found.singletons = self._singletons(tables, workers[self.worker])
         tick = self._schedules(tables, workers[self.worker], found)
         found.pause, found.has_left_some = min(choice.due, tick) - tables.now, choice.has_left_some
+        found.has_backlog = choice.has_backlog
         return found
 
     def _news(self, tables: Tables) -> list[News]:

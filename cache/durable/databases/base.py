@@ -28,6 +28,11 @@ class Database:
 
     pulse_interval: float | None = 0.25
     """Seconds between two calls of `pulses`. None if this process is the only one."""
+    rest = 0.0
+    """Seconds for each claimed run that a worker without a backlog waits before it looks again.
+
+    Where all share one write lock, a worker that claims each submit by itself slows the submitters.
+    """
 
     def __init__(self, clock: Clock, label: str, seed: int) -> None:
         self.clock, self.label, self.seed = clock, label, seed

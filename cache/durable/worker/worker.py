@@ -166,8 +166,6 @@ class Worker:
             # Earlier news may be lost, and mail must not pass it. `Reconcile` has all sent again.
             if client.doubts != doubts:
                 found.news = []
-            if client.doubts != doubts:
-                found.news = []  # A lost look may have had earlier news. All of it comes again.
             await self._take(found)
             if is_last:
                 self._has_left.set()
@@ -175,6 +173,8 @@ class Worker:
                 await self._reconcile()
             now = client.clock.monotonic()
             greedy_at = min(greedy_at, now + COURTESY) if found.has_left_some else math.inf
+            if found.runs and not found.has_backlog and client.database.rest:
+                await asyncio.sleep(min(COURTESY, client.database.rest * len(found.runs)))
             if not (found.runs or found.schedules or client.doubts != doubts):
                 pause = min(found.pause, CLOCK_INTERVAL) if self._catalog.schedules else found.pause
                 await client.bell.wait(

@@ -23,7 +23,7 @@ from cache.durable.data.operation import Operation
 from cache.durable.databases.base import Database
 from cache.durable.databases.host.file import FILE, Handle, damaged, storage_error
 from cache.durable.databases.host.mark import Mark, count_flush
-from cache.durable.databases.host.presence import Presence
+from cache.durable.databases.host.presence import REST, Presence
 from cache.durable.databases.sqlite import check_format, transact
 from cache.errors import StorageError, StorageFailedError, UnavailableError
 from cache.runtime.clock import Clock
@@ -35,9 +35,6 @@ from cache.runtime.threads import in_thread, thread_pool
 
 BUSY: Final = Backoff(first=0.00005, longest=0.004)
 
-CHECKPOINT_PAGES: Final = 2000
-"""The length of the write-ahead log at which it is copied into the file, so that it can begin again."""
-
 MARK_INTERVAL: Final = 0.1
 """Seconds between two flushes of a process that raise the `Mark`, which costs a transaction."""
 
@@ -48,6 +45,8 @@ class HostDatabase(Database):
     Raises:
         StorageError: the file is damaged, or of a later release.
     """
+
+    rest = REST
 
     def __init__(self, folder: Path, clock: Clock, resources: ExitStack) -> None:
         super().__init__(clock, f"{socket.gethostname()}:{os.getpid()}", secrets.randbits(128))
@@ -136,7 +135,7 @@ class HostDatabase(Database):
             return None
         except (apsw.Error, OSError) as error:
             if isinstance(error, apsw.FullError):  # The log may be what fills the disk.
-                self._checkpoint(is_urgent=True)
+                self._checkpoint()
             raise storage_error(error, self._folder) from error
         except msgspec.DecodeError as error:
             raise damaged(self._folder, f"a row cannot be decoded: {error}") from error
@@ -148,7 +147,7 @@ class HostDatabase(Database):
         self, handle: Handle, operations: Sequence[Operation[Any]], *, has_changed: bool
     ) -> bool:
         # A repeated write may find its rows committed by a process that has not flushed them.
-        return handle.log_pages >= CHECKPOINT_PAGES or any(
+        return handle.needs_checkpoint or any(
             one.needs_flush and (has_changed or one.writes) for one in operations
         )
 
@@ -172,9 +171,9 @@ class HostDatabase(Database):
             raise self._failure from error
         if count is not None:
             self._mark.put(count)
-        if (pages := handle.log_pages) >= CHECKPOINT_PAGES:
-            handle.log_pages = 0
-            self._checkpoint(is_urgent=pages >= 4 * CHECKPOINT_PAGES)
+        if handle.needs_checkpoint:
+            handle.needs_checkpoint = False
+            self._checkpoint()
 
     def _catch_up(self) -> None:
         if self._is_mark_behind and self._failure is None:
@@ -182,13 +181,12 @@ class HostDatabase(Database):
             with suppress(StorageError):
                 self._flush(self._own)
 
-    def _checkpoint(self, *, is_urgent: bool) -> None:
-        """Copy the log into the file. It begins again only if no commit has come between."""
+    def _checkpoint(self) -> None:
+        """Copy the log into the file, so that it begins again. Writers wait only for its last pages."""
         with suppress(apsw.Error), self._copying.use() as connection:  # A later commit tries again.
             connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
-            if is_urgent:
-                connection.set_busy_timeout(20)
-                connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_RESTART)
+            connection.set_busy_timeout(20)
+            connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_RESTART)
 
     @contextmanager
     def _translating(self) -> Iterator[None]:

@@ -31,6 +31,9 @@ from cache.runtime.threads import singleton
 
 FILE: Final = "jobs.sqlite"
 
+CHECKPOINT_PAGES: Final = 2000
+"""The write-ahead log is copied into the file whenever it has grown by this much."""
+
 SETTINGS: Final = """
 PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;
 PRAGMA journal_size_limit = 67108864; PRAGMA cell_size_check = ON;
@@ -76,8 +79,9 @@ class Handle:
     """A connection that one thread uses at a time. It opens at its first use."""
 
     def __init__(self, folder: Path) -> None:
-        self.log_pages = 0
-        """The length of the write-ahead log after this connection's last commit."""
+        self.needs_checkpoint = False
+        """Set by the first commit of this connection past a multiple of `CHECKPOINT_PAGES`."""
+        self._lap = 0
         self._folder, self._pid = folder, os.getpid()
         self._lock = threading.RLock()
         self._connection: apsw.Connection | None = None
@@ -121,7 +125,8 @@ class Handle:
         return connection
 
     def _on_commit(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
-        self.log_pages = pages
+        self.needs_checkpoint |= pages // CHECKPOINT_PAGES > self._lap
+        self._lap = pages // CHECKPOINT_PAGES
         return apsw.SQLITE_OK
 
     def close(self) -> None:
