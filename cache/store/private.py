@@ -30,7 +30,7 @@ SESSION_FOLDERS: Final = Path("/run/user")
 
 
 def runtime_folder() -> Path:
-    """Return this user's folder for the log of consistent structures, and for members that are siblings."""
+    """Return this user's folder for members that are siblings, and for the link to their consistent log."""
     return private_runtime_folder() or _temporary_directory() / f"{FOLDER}-{os.geteuid()}"
 
 
@@ -48,6 +48,19 @@ def private_runtime_folder() -> Path | None:
             if _why_not_private(given) is None:
                 return given / FOLDER
     return None
+
+
+def state_folder() -> Path:
+    """Return this user's folder for state that outlasts a reboot."""
+    given = Path(os.environ.get("XDG_STATE_HOME", ""))
+    if given.is_absolute():
+        return given / "cachegrid"
+    try:
+        return Path.home() / ".local" / "state" / "cachegrid"
+    except RuntimeError:
+        raise ConfigError(
+            "this user has no home folder; add ?data_dir=/var/lib/… to the URL"
+        ) from None
 
 
 def _temporary_directory() -> Path:

@@ -119,8 +119,8 @@ def reject_other_folder(folder: Path, link: Path) -> None:
 def claim_host_log(folder: Path, root: Path, siblings: Siblings, data_dir: str | None) -> None:
     """Make `folder` the only place for the shared log of a host whose store lies in `root`.
 
-    Members with `peers` and release 0.1 use a folder in `TMPDIR`. A log from there moves to `root`, which all
-    processes of the host agree on. Both places get a link, so that each notices another setting.
+    Members with `peers` and release 0.1 use a folder in `TMPDIR`. A log from there moves to `folder`.
+    `TMPDIR` and `root` each get a link, so that a process notices another setting.
 
     Raises:
         UnavailableError: this host has used another log.

@@ -11,7 +11,10 @@ from cache.cluster.consistent.host_group import HostGroup
 from cache.cluster.consistent.loop_groups import LoopGroups
 from cache.cluster.discovery.siblings import Siblings
 from cache.cluster.raft.status import GroupInfo
+from cache.errors import ConfigError
 from cache.runtime.clock import SystemClock
+from cache.runtime.file_owners import make_folders
+from cache.store.private import private_runtime_folder, state_folder
 
 
 class HostLog(LoopGroups[HostGroup]):
@@ -25,8 +28,7 @@ class HostLog(LoopGroups[HostGroup]):
     def __init__(self, config: ClusterConfig, root: Path) -> None:
         siblings = config.discovery
         assert isinstance(siblings, Siblings), "only siblings share a store"
-        folder = siblings.log_folder(config.data_dir)
-        self._folder = root / folder.name if config.data_dir is None else folder
+        self._folder = _folder_of(siblings, config.data_dir)
         claim = partial(claim_host_log, self._folder, root, siblings, config.data_dir)
         super().__init__(config, SystemClock(), claim)
 
@@ -46,3 +48,18 @@ class HostLog(LoopGroups[HostGroup]):
 
     async def _give_up(self, group: str, uuid: str, assume_dead: bool) -> None:
         await self._groups[group].give_up(uuid)
+
+
+def _folder_of(siblings: Siblings, data_dir: str | None) -> Path:
+    """Return the folder that the user has chosen, or else one that outlasts a reboot."""
+    if data_dir or siblings.directory or private_runtime_folder():
+        return siblings.log_folder(data_dir)
+    folder = siblings.log_folder(str(state_folder()))
+    try:
+        make_folders(folder.parent)
+    except OSError as error:
+        raise ConfigError(
+            f"cannot keep consistent structures in {folder} ({error.strerror}); add"
+            " ?data_dir=/var/lib/… to the URL"
+        ) from None
+    return folder

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import uuid
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -79,9 +80,14 @@ def app(tmp_path, monkeypatch):
     for name in "ab":
         (tmp_path / name).mkdir(0o700)
     monkeypatch.setenv("TMPDIR", str(tmp_path / "a"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     yield (name := f"test-{uuid.uuid4().hex}")
+    forget(name)
+
+
+def forget(name):
     for parent in ("/dev/shm", "/tmp"):
-        for path in type(tmp_path)(parent).glob(f"cachegrid-{os.geteuid()}/{name}.*"):
+        for path in Path(parent).glob(f"cachegrid-{os.geteuid()}/{name}.*"):
             path.unlink() if path.is_symlink() else shutil.rmtree(path)
 
 
@@ -167,6 +173,26 @@ async def test_processes_with_different_tmpdirs_have_one_lock(app, tmp_path):
     with holder(url, TMPDIR=str(tmp_path / "b")):
         async with cache.open(url) as shop:
             assert await shop.node.consistent.lock("printer").locked()
+
+
+async def test_a_counter_outlasts_a_reboot(app, tmp_path, monkeypatch):
+    """A reboot empties `/dev/shm` and `/tmp`."""
+    async with cache.open(f"cluster://siblings/{app}") as shop:
+        assert 1 == await add(shop)
+
+    forget(app)
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "b"))
+
+    async with cache.open(f"cluster://siblings/{app}") as shop:
+        assert 2 == await add(shop)
+
+
+async def test_a_home_that_cannot_be_written_is_refused(app, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", "/dev/null/state")
+
+    async with cache.open(f"cluster://siblings/{app}") as shop:
+        with pytest.raises(cache.ConfigError, match="data_dir"):
+            await add(shop)
 
 
 def leave_log(tmpdir, app):

@@ -29,7 +29,12 @@ from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.threads import in_thread
 from cache.store import machine
-from cache.store.private import make_private_folder, network_namespace, private_runtime_folder
+from cache.store.private import (
+    make_private_folder,
+    network_namespace,
+    private_runtime_folder,
+    state_folder,
+)
 from cache.upgrades.jobs.host import take_over
 from cache.upgrades.jobs.records import OnDamage, raise_damage
 
@@ -51,7 +56,7 @@ class OnHost(Location):
         """Return the location of the application `name` among the siblings of `config`."""
         siblings = config.discovery
         assert isinstance(siblings, Siblings)
-        root = _state_folder() if config.data_dir is None else Path(config.data_dir)
+        root = state_folder() if config.data_dir is None else Path(config.data_dir)
         own = "work" if name in (None, siblings.app) else f"work-{name}"
         shared = machine.default_parent() / f"cachegrid-{os.geteuid()}"
         meeting = siblings.directory or private_runtime_folder() or shared
@@ -185,17 +190,3 @@ def _has_unfinished_runs(folder: Path) -> bool:
 def _named_by(file: BinaryIO) -> Path | None:
     path = os.pread(file.fileno(), 65_536, 0)
     return Path(os.fsdecode(path)) if path else None
-
-
-def _state_folder() -> Path:
-    """Return this user's folder for state that outlasts a reboot."""
-    # An exception to the rule that only the command line reads the environment: this is the system's setting.
-    given = Path(os.environ.get("XDG_STATE_HOME", ""))
-    if given.is_absolute():
-        return given / "cachegrid"
-    try:
-        return Path.home() / ".local" / "state" / "cachegrid"
-    except RuntimeError:
-        raise ConfigError(
-            "this user has no home folder; add ?data_dir=/var/lib/… to the URL"
-        ) from None
