@@ -187,6 +187,7 @@ class SyncPipeline(Pipeline[V]):
         self._run = run
 
     def __enter__(self) -> Self:
+        self._has_run = False
         return self
 
     def __exit__(self, *outcome: object) -> None:

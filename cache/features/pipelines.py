@@ -77,12 +77,15 @@ class Pipeline(Generic[V]):
     def __init__(self, cache: Any) -> None:
         self._cache = cache
         self._calls: list[Call] = []
+        self._has_run = False
 
     async def __aenter__(self) -> Self:
+        self._has_run = False
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
         calls, self._calls = self._calls if error is None else [], []
+        self._has_run = True
         for _, _, pending in calls:
             pending._settle(None, UnavailableError("not tried: the pipeline was interrupted"))
         together = getattr(self._cache._root(), "_run_together", None)
@@ -102,6 +105,8 @@ class Pipeline(Generic[V]):
     def _add(
         self, method: Callable[..., Awaitable[T]], key: Key, *arguments: Any, **options: Any
     ) -> Pending[T]:
+        if self._has_run:
+            raise ClosedError("the pipeline has run already; queue the operation inside its block")
         pending = Pending[T]()
         self._calls.append(
             (check_plain_key(key), partial(method, key, *arguments, **options), pending)

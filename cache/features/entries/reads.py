@@ -102,7 +102,7 @@ class Reads(Handle[V]):
         """Return the encoded row of a key that is not cached, if the map loads rows."""
         if (database := await self._find_database()) is None or not database.reads:
             return None
-        return await Loader(self._backend, self._at(key)).row(database)
+        return await Loader(self._backend, self._at(key)).row(database, self._default_ttl)
 
     async def _loaded_entry(self, key: Key) -> tuple[Entry | None, float]:
         """Return a key's entry and the time. A row that cannot stay in the cache has the version 0."""
@@ -165,7 +165,7 @@ class Reads(Handle[V]):
         self._hits += len(found)
         if unknown and (database := await self._find_database()) is not None and database.reads:
             absent = {self._at(key): key for key, encoded in unknown.items() if encoded is None}
-            rows = await Loader.rows(self._backend, list(absent), database)
+            rows = await Loader.rows(self._backend, list(absent), database, self._default_ttl)
             unknown |= {absent[at]: encoded for at, encoded in rows.items()}
         for key, encoded in unknown.items():
             plain = None if is_collection(encoded or b"") else encoded

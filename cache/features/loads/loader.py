@@ -107,14 +107,19 @@ class Loader:
         self._at = at
         self._key = at[1][1:] if key is None else key
 
-    async def row(self, database: Source) -> bytes | None:
-        """Return the key's encoded row in the map's database."""
-        result = await self.load(lambda _: database.load(self._at), BeginLoad, wants_row=True)
+    async def row(self, database: Source, ttl: float | None) -> bytes | None:
+        """Return the key's encoded row in the map's database. It gets `ttl` unless it has its own."""
+
+        async def make(_blocks: bool) -> Made:
+            made = await database.load(self._at)
+            return made._replace(ttl=made.ttl or ttl)
+
+        result = await self.load(make, BeginLoad, wants_row=True)
         return result if result is None or isinstance(result, bytes) else result.raw
 
     @staticmethod
     async def rows(
-        backend: Backend, places: Sequence[At], database: Source
+        backend: Backend, places: Sequence[At], database: Source, ttl: float | None
     ) -> dict[At, bytes | None]:
         """Return the encoded rows of many keys. One query loads those that nobody else is loading."""
         found: dict[At, bytes | None] = {}
@@ -132,14 +137,14 @@ class Loader:
                     flights[at].has_ended = True
             for at, made in (await database.load_many(list(rights))).items():
                 found[at] = raw = made.result.raw if made.result else None
-                attempt = flights[at].attempt
-                ends.append(EndLoad(at, rights[at], attempt, raw, made.ttl, made.tags, stores=True))
+                attempt, seconds = flights[at].attempt, made.ttl or ttl
+                ends.append(EndLoad(at, rights[at], attempt, raw, seconds, made.tags, stores=True))
             await run_each(backend, ends)
             for flight in flights.values():  # Those who have joined find the value in the cache.
                 flight.has_ended, flight.is_shared = True, False
         for at in places:
             if at not in found:
-                found[at] = await Loader(backend, at).row(database)
+                found[at] = await Loader(backend, at).row(database, ttl)
         return found
 
     async def load(

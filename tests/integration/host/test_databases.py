@@ -72,6 +72,16 @@ async def test_reads_of_an_absent_key_share_one_query(url, table):
         assert not await shop.add("two", 20)
 
 
+async def test_a_loaded_row_gets_the_ttl_of_the_cache(url, table):
+    table.query("insert into rows values ('one', 1), ('two', 2), ('three', 3)")
+
+    async with cache.open(url, ttl="5m", **backed(table)) as shop:
+        await shop.get("one")
+        await shop.get_many(["two", "three"])
+
+        assert [5, 5, 5] == [round(await shop.ttl(key) / 60) for key in ("one", "two", "three")]
+
+
 @pytest.mark.parametrize("write", ["through", "behind"])
 def test_every_kind_of_write_reaches_the_database(url, table, write):
     with SyncCache.open(url, **backed(table, write)) as shop:

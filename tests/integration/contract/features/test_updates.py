@@ -156,6 +156,16 @@ async def test_a_pipeline_has_every_operation_on_one_key(shop):
     assert [pending.result() for pending, _ in steps] == [result for _, result in steps]
 
 
+async def test_a_pipeline_refuses_an_operation_after_its_block(shop):
+    async with shop.pipeline() as batch:
+        batch.set("k", 1)
+    with pytest.raises(ClosedError, match="inside its block"):
+        batch.set("k", 2)
+    async with batch:
+        batch.incr("k")
+    assert await shop.get("k") == 2
+
+
 async def test_an_operation_that_fails_leaves_the_others(whole):
     batch = whole.pipeline()
     batch.set("text", "a")
