@@ -6,8 +6,9 @@ Wall-clock instants become durations here. `now` is the wall clock of the member
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 from cache.features.redis.numbers import NOT_WHOLE, double, whole_number
 from cache.features.redis.replies import CommandError
@@ -22,8 +23,7 @@ UNITS: Final = {b"EX": (1000, False), b"PX": (1, False), b"EXAT": (1000, True), 
 """For each expiry option: milliseconds per unit, and whether the amount is an instant."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SetOptions:
+class SetOptions(Struct, frozen=True, kw_only=True):
     """The options of `SET`."""
 
     condition: str = ""
@@ -37,8 +37,7 @@ class SetOptions:
 PLAIN: Final = SetOptions()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScanOptions:
+class ScanOptions(Struct, frozen=True, kw_only=True):
     """The options of `SCAN`."""
 
     pattern: bytes | None = None

@@ -64,14 +64,15 @@ class Database:
         self.idle_seconds = math.inf
         """A use renews an entry that has no more than this left of its idle time, unless it is infinite."""
         self._slot = places[0][2] >> SLOT_SHIFT
-        self._places = {at[1]: at for at in places}
+        self._places = {at[1][1:]: at for at in places}
+        """By the client's key, which follows the type byte of the encoded one."""
         self._work_bytes = 0
         self._seed = int(now * 1e9)
 
     def at(self, key: bytes) -> At:
         """Return a key's address, or raise `CommandError` if this transaction cannot reach it."""
-        encoded = encode_key(to_key(key))
-        if (at := self._places.get(encoded)) is None:
+        if (at := self._places.get(key)) is None:
+            encoded = encode_key(to_key(key))
             check_key(encoded, KEY_BYTES_MAX)
             at = (locate_in_cluster if self.is_replicated else locate)(self.name, encoded)
             if self.is_replicated and at[2] >> SLOT_SHIFT != self._slot:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Annotated, Final
 
@@ -55,18 +54,21 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
 
     def run_on(self, db: Database) -> CommandResults | None:
         """Run the commands, or raise `CodecError` if they exceed a limit."""
-        if any(apply(db, [b"step.version", key]) != version for key, version in self.watched):
-            return None
-        replies, size = list[bytes | int](), 0
+        for key, version in self.watched:
+            if apply(db, [b"step.version", key]) != version:
+                return None
+        replies: list[bytes | int] = []
+        size, limit, protocol = 0, self.context.reply_bytes_max, self.context.protocol
         for words in self.commands:
             reply = apply(db, words, may_write=self.writes)
             size += size_bytes(reply)
             # One string may be as large as a value.
-            is_string = len(self.commands) == 1 and isinstance(reply, bytes | ErrorReply)
-            limit = math.inf if is_string else self.context.reply_bytes_max
-            require(size, limit, "its replies (limits.resp_output_bytes_max)")
-            replies.append(reply if type(reply) is int else encode(reply, self.context.protocol))
-            if self.is_pipeline and size > PIPELINE_BYTES:
+            if size > limit and (
+                len(self.commands) > 1 or not isinstance(reply, bytes | ErrorReply)
+            ):
+                require(size, limit, "its replies (limits.resp_output_bytes_max)")
+            replies.append(reply if type(reply) is int else encode(reply, protocol))
+            if size > PIPELINE_BYTES and self.is_pipeline:
                 break
         return CommandResults(replies, db.published)
 

@@ -113,6 +113,10 @@ def encode(reply: Reply, protocol: int) -> bytes:
         return reply.data
     if reply is None:
         return _NULL[protocol]
+    if type(reply) is SimpleString:
+        return b"+%b\r\n" % reply.text
+    if type(reply) is int:
+        return b":%d\r\n" % reply
     parts: list[bytes] = []
     _append(parts, reply, protocol)
     return b"".join(parts)
@@ -121,8 +125,10 @@ def encode(reply: Reply, protocol: int) -> bytes:
 def size_bytes(reply: Reply) -> int:
     """Estimate a reply's size without encoding it. None and numbers count as 16 bytes."""
     match reply:
-        case bytes() | SimpleString(text=bytes()) | Verbatim(text=bytes()):
-            return 16 + len(reply if isinstance(reply, bytes) else reply.text)
+        case bytes():
+            return 16 + len(reply)
+        case SimpleString() | Verbatim():
+            return 16 + len(reply.text)
         case list(items) | SetReply(items):
             return 16 + sum(map(size_bytes, items))
         case dict():
@@ -158,20 +164,16 @@ def in_resp2(reply: Reply) -> Reply:
 
 def _append(parts: list[bytes], reply: Reply, protocol: int) -> None:  # noqa: PLR0912  (one case a type)
     match reply:
-        case bytes():
-            parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
-        case None:
-            parts.append(_NULL[protocol])
+        case bytes() | None | SimpleString() | Encoded():
+            parts.append(encode(reply, protocol))
         case NullArray():
             parts.append(_NULL[RESP3] if protocol == RESP3 else b"*-1\r\n")
         case int():
-            parts.append(b":%d\r\n" % reply)
+            parts.append(encode(int(reply), protocol))
         case float():
             parts.append(
                 b",%.17g\r\n" % reply if protocol == RESP3 else encode(in_resp2(reply), RESP2)
             )
-        case Encoded(data):
-            parts.append(data)
         case ByProtocol(two, three):
             _append(parts, three if protocol == RESP3 else two, protocol)
         case list():
@@ -185,8 +187,6 @@ def _append(parts: list[bytes], reply: Reply, protocol: int) -> None:  # noqa: P
             for key, item in reply.items():
                 _append(parts, key, protocol)
                 _append(parts, item, protocol)
-        case SimpleString(text):
-            parts.append(b"+%b\r\n" % text)
         case SetReply(items) | Push(items):
             mark = b"*" if protocol == RESP2 else b"~" if isinstance(reply, SetReply) else b">"
             parts.append(b"%b%d\r\n" % (mark, len(items)))

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from cache.cluster.inspection import NodeStats
     from cache.features.maps import SharedMap
     from cache.ports.redis.keyspace import Keyspace
+    from cache.store.addresses import At
 
 logger = GuardedLogger(__name__)
 
@@ -157,9 +158,11 @@ class Client:
         self.database = database
         self.map = self.shared.map(database)
 
-    def slot_of(self, key: bytes) -> int:
-        """Return a number that is equal for the keys that one operation can reach."""
-        return self.shared.keyspace.slot_of(self.map, key)
+    def locate(self, key: bytes) -> tuple[int, At]:
+        """Return a key's slot and address, or raise `CodecError` if it is too long."""
+        keyspace = self.shared.keyspace
+        at = keyspace.at(self.map, key)
+        return keyspace.slot_of(self.map, at), at
 
     @property
     def subscription_count(self) -> int:

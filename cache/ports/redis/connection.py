@@ -1,7 +1,7 @@
 """One Redis client's connection: executes its commands in order, and batches the replies.
 
-Local commands run inside `data_received`. A command that has to wait gets a task, which also runs the
-commands behind it, several at a time if they are on keys. An idle connection has no task.
+A command that need not wait runs inside `data_received`, in one transaction with the commands on keys behind
+it. One that has to wait gets a task, which also runs the commands behind it. An idle connection has no task.
 While a client does not read its replies, its commands are
 received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds all
 bytes held here. A read whose reply does not fit is executed again when the reply fits.
@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Coroutine
 from functools import partial
 from types import CoroutineType
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from cache.cluster.transport.backlog import (
     CLIENT_HIGH_WATER,
@@ -25,11 +23,11 @@ from cache.cluster.transport.backlog import (
     within_descriptors,
 )
 from cache.cluster.transport.sockets import has_undelivered_bytes, tune
-from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
-from cache.features.redis.replies import ErrorReply, Reply, encode, size_bytes
+from cache.cluster.transport.turns import COPIED_STEP_BYTES
+from cache.features.redis.replies import RESP2, Encoded, ErrorReply, Reply, encode, size_bytes
 from cache.ports.redis.client import Client, Shared
-from cache.ports.redis.dispatch import Batch, Doubt, execute, execute_pipeline, failure, is_read
-from cache.ports.redis.parser import ARGUMENT_OVERHEAD, ProtocolError, RequestParser
+from cache.ports.redis.dispatch import Batch, Doubt, Waiting, execute, failure, is_read
+from cache.ports.redis.parser import ProtocolError, RequestParser
 from cache.ports.redis.transaction import Transaction
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
@@ -45,22 +43,16 @@ UNREAD_BYTES_MAX: Final = 64 * 1024
 UNAUTHENTICATED_BYTES_MAX: Final = 32 * 1024
 """Bytes that a client may send before it authenticates: twice the longest password."""
 
-STEP_BYTES: Final = 64
-STEP_WORDS: Final = 8
-"""Parsed bytes, and lines or words, that count as one step of `Turns`."""
+STEP_LINES: Final = 8
+"""Parsed lines that count as one step of `Turns`."""
 
 BATCH_BYTES: Final = 64 * 1024
 """Bytes of replies gathered for one write."""
-
-PEEK_SLICES: Final = 4
-"""Slices that are parsed to find one more command for a batch."""
 
 BATCH_DELAY: Final = 0.01
 """Seconds after which finished replies are sent although a later command still waits."""
 
 REPLY_DOES_NOT_FIT: Final = Doubt("ERR the reply does not fit (limits.send_buffer_bytes_max)")
-
-Waiting = Coroutine[Any, Any, Reply | Batch]  # Any: a coroutine's yield and send types
 
 
 class RespConnection(asyncio.Protocol):
@@ -88,18 +80,11 @@ class RespConnection(asyncio.Protocol):
         self._connections = connections
         self._task: asyncio.Task[None] | None = None
         self._late: asyncio.TimerHandle | None = None
-        self._unparsed = bytearray()
-        """Received bytes. The parser gets them in slices, because it cannot be interrupted."""
-        self._parser = RequestParser(shared.login_limits)
-        self._ahead: deque[list[bytes] | ProtocolError] = deque()
-        """Parsed commands behind the running one, which a batch may take along."""
-        self._ahead_bytes = 0
+        self._parser = RequestParser()
         self._alone_count = 0
         """Commands that must run one by one, because their batch was refused."""
         self._words: list[bytes] = []
         """The command that is being executed."""
-        self._words_bytes = 0
-        """Size of that command, while it waits."""
         self._deferred: tuple[int, asyncio.Event] | None = None
         """The size of a reply that did not fit, and the event that repeats its command."""
         self._reserved_bytes = 0
@@ -160,26 +145,14 @@ class RespConnection(asyncio.Protocol):
         if self._ended:
             return
         self.client.active_at = self._shared.clock.monotonic()
-        if self._unparsed or self._is_behind() or len(data) > self._slice_bytes():
-            self._unparsed += data
-            self._keeps_sending = self._at_end
-        else:
-            self._feed(data)
+        if not self.client.authenticated:
+            self._unauthenticated_bytes += len(data)
+        self._keeps_sending |= self._at_end
+        self._parser.feed(data)
         self._advance()
 
     def _is_behind(self) -> bool:
         return self._task is not None or self._awaits_turn or not self._writable
-
-    def _slice_bytes(self) -> int:
-        return self._parser.missing_bytes + SLICE_BYTES
-
-    def _feed(self, data: bytes) -> None:
-        self._parser.feed(data)
-        parsed = data[-SLICE_BYTES:]
-        self._turns.charge(self, max(len(parsed) // STEP_BYTES, parsed.count(b"\n") // STEP_WORDS))
-        self._unauthenticated_bytes = (
-            0 if self.client.authenticated else self._unauthenticated_bytes + len(data)
-        )
 
     def take_turn(self) -> None:
         """Continue to execute commands."""
@@ -202,8 +175,7 @@ class RespConnection(asyncio.Protocol):
 
     def held_bytes(self) -> tuple[int, int]:
         """Return the bytes of unfinished commands, and the bytes of unsent replies."""
-        received = self._parser.waiting_bytes + len(self._unparsed) + self._words_bytes
-        received += self._ahead_bytes
+        received = self._parser.waiting_bytes + self._parser.group_bytes
         if (client := self._shared.clients.get(self._number)) is not None:
             received += client.transaction.size_bytes
         return received, self._unsent_bytes() + self._reserved_bytes
@@ -251,9 +223,7 @@ class RespConnection(asyncio.Protocol):
         self._connections.pop(self, None)
         self._backlog.discard(self)
         # The connection and its client refer to each other, so their buffers would wait for the collector.
-        self._parser = RequestParser(self._shared.login_limits)
-        self._unparsed, self._words, self._replies = bytearray(), [], []
-        self._ahead.clear()
+        self._parser, self._words, self._replies = RequestParser(), [], []
 
     def finish(self) -> None:
         """Close the connection as soon as every received command has its reply."""
@@ -293,19 +263,17 @@ class RespConnection(asyncio.Protocol):
             else:
                 self._task = self._scope.spawn(self._go_on(waiting), name="command")
                 self._task.add_done_callback(lambda _: waiting.close())  # In case it never ran.
-                loop = asyncio.get_running_loop()
-                self._late = loop.call_later(BATCH_DELAY, self._flush_late)
         self._regulate()
 
     async def _go_on(self, waiting: Waiting | None) -> None:
         """Await a command's reply, and then execute the commands behind it."""
         while waiting is not None:
-            self._words_bytes = _size_of(self._words)
-            if self._words_bytes > SMALL_BYTES:
+            if self._parser.group_bytes > SMALL_BYTES:
                 self._regulate()
+            if self._replies and self._late is None:
+                self._late = asyncio.get_running_loop().call_later(BATCH_DELAY, self._flush_late)
             try:
-                reply = await waiting
-                waiting = self._add_batch(reply) if isinstance(reply, Batch) else self._add(reply)
+                waiting = self._add(await waiting)
             except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
                 waiting = self._add(failure(error))
             waiting = waiting or self._run()
@@ -313,7 +281,7 @@ class RespConnection(asyncio.Protocol):
         self._finish_batch()
         self._regulate()
 
-    async def _repeat(self, fits: asyncio.Event) -> Reply:
+    async def _repeat(self, fits: asyncio.Event) -> Reply | Batch:
         """Execute the current command again, once its reply fits."""
         await fits.wait()
         reply = execute(self.client, self._words)
@@ -321,88 +289,51 @@ class RespConnection(asyncio.Protocol):
 
     def _run(self) -> Waiting | None:
         """Execute commands; return the coroutine of the first that has to wait, if any."""
-        client = self.client
+        client, parser, turns = self.client, self._parser, self._turns
+        commands = parser.commands
         while self._writable and not self._ended and not client.closing:
+            if not commands:
+                parser.group_bytes = 0
+                if parser.unparsed_bytes < parser.needed_bytes:
+                    break
+            if not turns.admit(self):
+                self._awaits_turn = True
+                break
             try:
-                words = self._next_command()
-            except ProtocolError as error:
-                self._counts.protocol_errors.add()
-                client.closing = True
-                return self._add(ErrorReply(f"ERR {error}"))
-            if words is None:
-                return None
-            if words[0].lower() in BROWSER_WORDS:
-                self._reject_browser()
-                return None
-            self._counts.commands.value += 1
-            self._words = words
-            try:
+                if not (commands or self._parse()):
+                    continue
+                words = self._words = commands.popleft()
+                turns.charge(self, 1)
+                self._counts.commands.value += 1
                 if self._alone_count:
                     self._alone_count -= 1
-                elif (batch := execute_pipeline(client, words, self._peek)) is not None:
-                    return batch
-                reply = execute(client, words)
+                reply = execute(client, words, () if self._alone_count else commands)
+            except ProtocolError as error:
+                self._counts.protocol_errors.add()
+                client.closing, reply = True, ErrorReply(f"ERR {error}")
             except Exception as error:  # noqa: BLE001  (the root of a command: the error is its reply)
+                if self._words and self._words[0].lower() in BROWSER_WORDS:
+                    self._reject_browser()
+                    break
                 reply = failure(error)
-            if isinstance(reply, CoroutineType):
+            if type(reply) is CoroutineType:
                 return reply
-            if (repeating := self._add(cast(Reply, reply))) is not None:
+            if (repeating := self._add(reply)) is not None:  # type: ignore[arg-type]  # no coroutine
                 return repeating
         return None
 
-    def _next_command(self) -> list[bytes] | None:
-        """Return the next command, or None if it is incomplete or the client's turn is over."""
-        self._parser.limits = self.client.limits
-        while self._turns.admit(self):
-            if self._ahead:
-                self._turns.charge(self, 1)
-                return self._take_ahead()
-            if (words := self._parser.next()) is not None:
-                self._turns.charge(self, 1 + len(words) // STEP_WORDS)
-                if self.client.authenticated:
-                    self._unauthenticated_bytes = 0
-                return words
-            if (
-                self._unauthenticated_bytes > UNAUTHENTICATED_BYTES_MAX
-                and not self.client.authenticated
-            ):
+    def _parse(self) -> bool:
+        """Parse the next commands, and return whether there are any."""
+        parser = self._parser
+        self._turns.charge(self, parser.parse(self.client.limits) // STEP_LINES)
+        if self.client.authenticated:
+            self._unauthenticated_bytes = 0
+        else:
+            # What follows a complete command may be meant for after its `AUTH`.
+            behind = parser.unparsed_bytes if parser.commands else 0
+            if self._unauthenticated_bytes - behind > UNAUTHENTICATED_BYTES_MAX:
                 raise ProtocolError("Protocol error: too many bytes before AUTH")
-            if not self._unparsed:
-                return None
-            self._feed_slice()
-        self._awaits_turn = True
-        return None
-
-    def _feed_slice(self) -> None:
-        size = self._slice_bytes()
-        self._feed(bytes(self._unparsed[:size]))
-        del self._unparsed[:size]
-
-    def _peek(self, index: int) -> list[bytes] | None:
-        """Return a command behind the running one, if little has to be parsed for it."""
-        for _ in range(PEEK_SLICES):
-            if index < len(self._ahead):
-                return found if isinstance(found := self._ahead[index], list) else None
-            try:
-                words = self._parser.next()
-            except ProtocolError as error:
-                self._ahead.append(error)
-                return None
-            if words is not None:
-                self._turns.charge(self, 1 + len(words) // STEP_WORDS)
-                self._ahead.append(words)
-                self._ahead_bytes += _size_of(words)
-                return words
-            if not self._unparsed:
-                break
-            self._feed_slice()
-        return None
-
-    def _take_ahead(self) -> list[bytes]:
-        if isinstance(words := self._ahead.popleft(), ProtocolError):
-            raise words
-        self._ahead_bytes -= _size_of(words)
-        return words
+        return bool(parser.commands)
 
     def _reject_browser(self) -> None:
         """Close the connection without executing further commands, as Redis does.
@@ -461,11 +392,12 @@ class RespConnection(asyncio.Protocol):
         """Count the client's bytes, and read only while more commands fit."""
         if self not in self._connections:
             return
-        unread = self._backlog.count(self) - self._words_bytes
+        held = self._backlog.count(self)
+        unread = held - self._parser.group_bytes
         busy = self._writable and self._is_behind()
         if unread > UNREAD_BYTES_MAX and self._is_blocked():
             # A pause would hide the client's EOF, and its pop would take an item for nobody.
-            wanted = unread <= self._limits.resp_query_bytes_max and self._backlog.admit(self)
+            wanted = held <= self._limits.resp_query_bytes_max and self._backlog.admit(self)
             if not wanted:
                 self.client.is_leaving = True
                 self.drop("it sent too much behind a blocking command; await that command's reply")
@@ -492,21 +424,26 @@ class RespConnection(asyncio.Protocol):
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
-    def _add_batch(self, batch: Batch) -> Waiting | None:
+    def _add_batch(self, replies: list[bytes | int]) -> Waiting | None:
         """Add the replies to the running command and some behind it. Only the last can be large."""
-        if not batch.replies:
-            self._ahead.appendleft(self._words)
-            self._ahead_bytes += _size_of(self._words)
-            self._words_bytes, self._alone_count = 0, len(self._ahead)
+        commands = self._parser.commands
+        if not replies:
+            commands.appendleft(self._words)
+            self._alone_count = len(commands) + 1
             return None
-        for reply in batch.replies[:-1]:
-            self._accept(encode(reply, self.client.protocol))
-            self._words = self._take_ahead()
-            self._counts.commands.value += 1
-        return self._add(batch.replies[-1])
+        *first, last = [one if isinstance(one, bytes) else encode(one, RESP2) for one in replies]
+        for data in first:
+            self._counts.errors.value += data[:1] == b"-"
+            self._words = commands.popleft()
+        self._counts.commands.value += len(first)
+        self._turns.charge(self, len(first))
+        self._gather(b"".join(first))
+        return self._add(Encoded(last))
 
-    def _add(self, reply: Reply) -> Waiting | None:
+    def _add(self, reply: Reply | Batch) -> Waiting | None:
         """Add a command's reply to the batch, or return the coroutine that repeats the command."""
+        if isinstance(reply, Batch):
+            return self._add_batch(reply.replies)
         if type(reply) is Doubt and not is_read(self._words):
             self.client.hang_up(reply.text.partition(" ")[2])
             return None
@@ -524,14 +461,11 @@ class RespConnection(asyncio.Protocol):
             elif not self._backlog.admit(self, len(data)):
                 self._deferred = len(data), asyncio.Event()
                 return self._repeat(self._deferred[1])
-        self._accept(data)
-        return None
-
-    def _accept(self, data: bytes) -> None:
-        if data.startswith(b"-"):
+        if data[:1] == b"-":
             self._counts.errors.add()
-        self._words, self._words_bytes = [], 0
+        self._words = []
         self._gather(data)
+        return None
 
     def _gather(self, data: bytes) -> None:
         self._replies.append(data)
@@ -555,10 +489,4 @@ class RespConnection(asyncio.Protocol):
     def _flush_late(self) -> None:
         """Send the batched replies while a later command still waits."""
         self._late = None
-        if self._task is not None and not self._ended:
-            self._flush()
-            self._late = asyncio.get_running_loop().call_later(BATCH_DELAY, self._flush_late)
-
-
-def _size_of(words: list[bytes]) -> int:
-    return sum(map(len, words)) + ARGUMENT_OVERHEAD * len(words)
+        self._flush()

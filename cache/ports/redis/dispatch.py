@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine, Generator, Iterable
 from dataclasses import dataclass
+from functools import partial
+from types import CoroutineType, coroutine
 from typing import Any, Final
 
 from cache.errors import (
@@ -15,22 +17,25 @@ from cache.errors import (
     RejectedError,
     WrongTypeError,
 )
-from cache.features.redis.command import find
+from cache.features.redis.command import RespCommand, find
 from cache.features.redis.replies import RESP2, CommandError, ErrorReply, Reply
 from cache.features.redis.values import WRONG_TYPE
 from cache.ports.redis.client import Client
 from cache.ports.redis.commands.shortcuts import SHORTCUTS
 from cache.ports.redis.commands.table import TABLE
 from cache.ports.redis.commands.transactions import enqueue, run_alone
-from cache.ports.redis.running import run_commands
+from cache.ports.redis.running import as_reply, run_part
 from cache.ports.redis.transaction import SlotCommands, Transaction
 from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 
-PIPELINE_MAX: Final = 256
-PIPELINE_BYTES_MAX: Final = 1 << 20
-"""The bounds of one batch of a pipeline, because other writers wait for it."""
+_BATCHED: Final = frozenset(
+    row.name
+    for row in TABLE.values()
+    if row.apply and "blocking" not in row.flags and row.group != "scripting" and row.name != "copy"
+)
+"""The commands that may share an operation with their neighbours in a pipeline."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +51,17 @@ class Doubt(ErrorReply):
 class Batch:
     """The replies to the first commands of a pipeline."""
 
-    replies: list[Reply]
+    replies: list[bytes | int]
+    """Each is a number, or encoded. Without any, nothing was applied, and the commands must run alone."""
 
 
-def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
-    """Execute one command; return its reply, or a coroutine if the command has to wait.
+Waiting = Coroutine[Any, Any, Reply | Batch]  # Any: a coroutine's yield and send types
+
+
+def execute(
+    client: Client, words: list[bytes], following: Iterable[list[bytes]] = ()
+) -> Reply | Batch | Waiting:
+    """Execute a command, and maybe some `following` ones. Return a coroutine if it has to wait.
 
     Raises:
         CommandError: the command is unknown, malformed, or not allowed in the client's state.
@@ -60,66 +71,98 @@ def execute(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, R
     command = find(TABLE, words)
     if not client.authenticated and not command.before_login:
         raise CommandError("NOAUTH Authentication required.")
-    if client.protocol == RESP2 and client.is_subscribed and not command.while_subscribed:
+    if (
+        (client.channels or client.patterns)
+        and client.protocol == RESP2
+        and not command.while_subscribed
+    ):
         raise CommandError(
             f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
             "RESET are allowed in this context"
         )
     client.command = command.name
-    if (handler := SHORTCUTS.get(command.name, command.handler)) is None:
-        return run_alone(client, command, words)
-    return handler(client, words)
+    if (handler := SHORTCUTS.get(command.name, command.handler)) is not None:
+        reply = handler(client, words)
+        if type(reply) is CoroutineType and command.name in ("exec", "mget"):
+            return _begin(client, reply)
+        return reply
+    if (part := _gather(client, command, words, following)) is None:
+        return _begin(client, run_alone(client, command, words))
+    return _begin(client, _run_batch(client, part))
 
 
-def execute_pipeline(
-    client: Client, words: list[bytes], peek: Callable[[int], list[bytes] | None]
-) -> Coroutine[Any, Any, Batch] | None:
-    """Execute a command and those behind it in one operation. Return None if there are no such others.
+def _gather(
+    client: Client, row: RespCommand, words: list[bytes], following: Iterable[list[bytes]]
+) -> SlotCommands | None:
+    """Return a command with those behind it that one operation can run, or None if it must run alone.
 
     The batch ends before a command of another slot, so that all commands take effect in their order.
-    `peek` returns the command at an index behind `words`, if it has arrived.
     """
-    is_plain = client.authenticated and not (client.transaction.is_open or client.is_subscribed)
-    if not is_plain or words[0].lower() == b"get" or peek(0) is None:
+    keyspace, of, rest = client.shared.keyspace, client.map, iter(following)
+    if keyspace.is_backed(of):
         return None
-    part, slots, size = SlotCommands(), set[int](), 0
-    following: list[bytes] | None = words
-    while following is not None and len(part.commands) < PIPELINE_MAX:
-        keys = _keys_in_batch(following)
-        size += sum(map(len, following))
+    part, slot, slot_of = SlotCommands(), None, keyspace.backend.part_of
+    while row.name in _BATCHED and row.admits(len(words)) and (keys := row.keys_of(words)):
         try:
-            slots.update(client.slot_of(key) for key in keys)
+            for key in keys:
+                at = keyspace.at(of, key)
+                if slot_of(at) != slot:
+                    if slot is not None:
+                        return part if part.commands else None
+                    slot = slot_of(at)
+                part.keys[key] = at
         except CodecError:
             break
-        if not keys or len(slots) > 1 or size > PIPELINE_BYTES_MAX:
+        part.commands.append(words)
+        if not (words := next(rest, [])) or (found := TABLE.get(words[0].lower())) is None:
             break
-        part.keys.update(dict.fromkeys(keys))
-        part.commands.append(following)
-        following = peek(len(part.commands) - 1)
-    return _run_batch(client, part) if len(part.commands) > 1 else None
+        row = found
+    return part if part.commands else None
 
 
-def _keys_in_batch(words: list[bytes]) -> list[bytes]:
-    """Return the keys of a command, or none if it must run alone."""
-    row = TABLE.get(words[0].lower())
-    if row is None or row.apply is None or not row.admits(len(words)):
-        return []
-    is_alone = "blocking" in row.flags or row.group == "scripting" or row.name == "copy"
-    return [] if is_alone else row.keys_of(words)
-
-
-async def _run_batch(client: Client, part: SlotCommands) -> Batch:
+async def _run_batch(client: Client, part: SlotCommands) -> Reply | Batch:
     try:
-        return Batch(await run_commands(client, part, is_pipeline=True) or [])
-    except IndeterminateError as error:
-        if all(map(is_read, part.commands)):
-            return Batch([failure(error)])
-        client.hang_up(str(error))
-    except CacheError:
-        pass  # Nothing was applied. Each command gets its own reply when it runs alone.
-    except Exception as error:  # noqa: BLE001  (the root of a batch)
-        client.hang_up(failure(error).text)
-    return Batch([])
+        outcome = await run_part(client, part, is_pipeline=True)
+    except Exception as error:
+        if len(part.commands) == 1:
+            raise
+        if isinstance(reply := failure(error), Doubt):
+            if all(map(is_read, part.commands)):
+                return reply
+            client.hang_up(reply.text.partition(" ")[2])
+        return Batch([])
+    assert outcome is not None, "no key is watched"
+    return as_reply(outcome.replies[0]) if len(outcome.replies) == 1 else Batch(outcome.replies)
+
+
+def _begin(client: Client, steps: Waiting) -> Reply | Batch | Waiting:
+    """Run steps on rows until they wait. On one host few do, and a task would cost more than they."""
+    keyspace = client.shared.keyspace
+    if keyspace.is_replicated or keyspace.is_backed(client.map):
+        return steps  # A store's own code may need a task, as `asyncio.timeout` does.
+    try:
+        awaited = steps.send(None)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+    return _go_on(steps, awaited)
+
+
+async def _go_on(steps: Waiting, awaited: object) -> Reply | Batch:
+    return await _resumed(steps, awaited)
+
+
+@coroutine
+def _resumed(steps: Waiting, awaited: object) -> Generator[Any, Any, Reply | Batch]:
+    """Continue a coroutine that has yielded `awaited`, as if a task had run it from the start."""
+    while True:
+        try:
+            step = partial(steps.send, (yield awaited))
+        except BaseException as error:  # noqa: BLE001  # It is thrown into the coroutine.
+            step = partial(steps.throw, error)
+        try:
+            awaited = step()
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
 
 
 def _queue(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:

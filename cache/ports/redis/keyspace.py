@@ -52,10 +52,13 @@ class Keyspace:
         """Return the address of a client's key, or raise `CodecError` if it is too long."""
         return of._at(to_key(key))
 
-    def slot_of(self, of: SharedMap[Any], key: bytes) -> int:
+    def slot_of(self, of: SharedMap[Any], at: At) -> int:
         """Return a number that is equal for the keys that one operation can reach. A store allows one."""
-        at = self.at(of, key)
-        return self.backend.part_of(at) if of._database is None else at[2]
+        return at[2] if self.is_backed(of) else self.backend.part_of(at)
+
+    def is_backed(self, of: SharedMap[Any]) -> bool:
+        """Return `has_store`, as far as this process knows without asking."""
+        return of._database is not None
 
     async def has_store(self, of: SharedMap[Any]) -> bool:
         """Return whether a map has a store."""

@@ -35,18 +35,33 @@ async def run_commands(
     part: SlotCommands,
     watched: Mapping[bytes, int] | None = None,
     *,
-    is_pipeline: bool = False,
     of: SharedMap[Any] | None = None,  # Any: in this module, values of all types
 ) -> list[Reply] | None:
     """Run commands atomically in the client's database, or `of`. Return None if a watched key changed."""
-    of = client.map if of is None else of
-    has_store = await client.shared.keyspace.has_store(of)
+    outcome = await run_part(client, part, watched, of=of)
+    return None if outcome is None else await _finish(client, outcome)
+
+
+async def run_part(
+    client: Client,
+    part: SlotCommands,
+    watched: Mapping[bytes, int] | None = None,
+    *,
+    is_pipeline: bool = False,
+    of: SharedMap[Any] | None = None,
+) -> CommandResults | None:
+    """Act like `run_commands`, but leave the replies encoded, and publish nothing."""
+    keyspace, of = client.shared.keyspace, client.map if of is None else of
+    has_store = await keyspace.has_store(of) if keyspace.is_replicated else keyspace.is_backed(of)
     operation = _operation(client, of, part, watched or {}, is_pipeline=is_pipeline)
     if has_store:
-        outcome = await _run_with_store(client, of, part, operation)
-    else:
-        outcome = await client.shared.keyspace.backend.run(operation)
-    return None if outcome is None else await _finish(client, outcome)
+        return await _run_with_store(client, of, part, operation)
+    return await keyspace.backend.run(operation)
+
+
+def as_reply(result: bytes | int) -> Reply:
+    """Return one of `CommandResults.replies` as a reply."""
+    return result if isinstance(result, int) else Encoded(result)
 
 
 async def run_parts(client: Client, parts: Sequence[SlotCommands]) -> list[list[Reply]]:
@@ -82,10 +97,12 @@ async def run_parts(client: Client, parts: Sequence[SlotCommands]) -> list[list[
 
 async def run_for_each(client: Client, name: bytes, keys: list[bytes]) -> list[Reply]:
     """Return the reply of a command on one key, for each of some keys."""
-    slots, parts = [client.slot_of(key) for key in keys], dict[int, SlotCommands]()
-    for key, slot in zip(keys, slots, strict=True):
+    slots, parts = list[int](), dict[int, SlotCommands]()
+    for key in keys:
+        slot, place = client.locate(key)
+        slots.append(slot)
         part = parts.setdefault(slot, SlotCommands())
-        part.keys[key] = None
+        part.keys[key] = place
         part.commands.append([name, key])
     replies = dict(zip(parts, map(iter, await run_parts(client, [*parts.values()])), strict=True))
     return [next(replies[slot]) for slot in slots]
@@ -101,7 +118,7 @@ def _operation(
 ) -> RunCommands:
     keyspace, limits = client.shared.keyspace, client.shared.config.limits
     backend, names = keyspace.backend, {words[0].lower() for words in part.commands}
-    first, *others = (keyspace.at(of, key) for key in part.keys)
+    first, *others = part.keys.values()
     context = Context(
         client.protocol,
         backend.wall(),
@@ -140,4 +157,4 @@ async def _finish(client: Client, outcome: CommandResults) -> list[Reply]:
             await client.shared.channels.publish(channel, message)
     except (CacheError, CommandError) as error:
         raise IndeterminateError(f"a script has run, but could not publish: {error}") from error
-    return [one if isinstance(one, int) else Encoded(one) for one in outcome.replies]
+    return list(map(as_reply, outcome.replies))

@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from cache.features.redis.replies import ErrorReply
+from cache.store.addresses import At
 
 
 @dataclass(slots=True)
 class SlotCommands:
     """A transaction's commands for one slot. The slot's owner runs them atomically."""
 
-    keys: dict[bytes, None] = field(default_factory=dict)
+    keys: dict[bytes, At] = field(default_factory=dict)
     commands: list[list[bytes]] = field(default_factory=list)
     key_count: int = 0
     """Number of keys that the commands name, including repetitions."""

@@ -52,7 +52,7 @@ async def mget(client: Client, words: list[bytes]) -> Reply:
 async def copy(client: Client, words: list[bytes]) -> Reply:
     """COPY source destination [DB index] [REPLACE]; takes two steps to another slot or database."""
     (database, replaces), (source, target) = copy_options(words[3:]), words[1:3]
-    if database in (None, client.database) and client.slot_of(source) == client.slot_of(target):
+    if database in (None, client.database) and client.locate(source)[0] == client.locate(target)[0]:
         return await run_alone(client, _ROWS["copy"], words[:3] + [b"replace"] * replaces)
     (dumped,) = await run_for_each(client, b"step.dump", [source])
     if not isinstance(dumped, Encoded) or dumped.data.startswith(b"-"):
@@ -61,7 +61,8 @@ async def copy(client: Client, words: list[bytes]) -> Reply:
     has_store = client.shared.keyspace.has_store
     with_tags = not (await has_store(client.map) or await has_store(of))  # See `stored.py`.
     restore = [b"step.restore", target, _content(dumped), b"1" * replaces, b"1" * with_tags]
-    return (await run_commands(client, SlotCommands({target: None}, [restore]), of=of) or [0])[0]
+    part = SlotCommands({target: client.shared.keyspace.at(of, target)}, [restore])
+    return (await run_commands(client, part, of=of) or [0])[0]
 
 
 def _content(bulk: Encoded) -> bytes:

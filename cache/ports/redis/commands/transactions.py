@@ -166,12 +166,13 @@ def _add(
     raws, step = row.keys_of(words), row.keys[2]
     if row.apply is not None and (not raws or (row.name == "mset" and len(words) % 2 == 0)):
         raws = raws[:1] or [b""]  # It has to run somewhere, if only to report its error.
-    slots = [client.slot_of(raw) for raw in raws]
+    located = [client.locate(raw) for raw in raws]
+    slots = [slot for slot, _ in located]
     is_spread = len(set(slots)) > 1
     is_split = is_spread and row.name in DIVISIBLE
-    for at, (raw, slot) in enumerate(zip(raws, slots, strict=True)):
+    for at, (raw, (slot, place)) in enumerate(zip(raws, located, strict=True)):
         part = transaction.parts.setdefault(slot, SlotCommands())
-        part.keys[raw] = None
+        part.keys[raw] = place
         part.key_count += 1
         if is_split:
             part.commands.append([words[0], *words[1 + at * step : 1 + (at + 1) * step]])
@@ -217,8 +218,8 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
             raise CommandError(
                 "ERR not applied: a transaction has one database; SELECT before WATCH"
             )
-        slot = client.slot_of(raw)
-        parts.setdefault(slot, SlotCommands()).keys[raw] = None
+        slot, place = client.locate(raw)
+        parts.setdefault(slot, SlotCommands()).keys[raw] = place
         if transaction.has_writes:
             transaction.indivisible, transaction.needs_hash_tag = "WATCH", True
     if len(parts) > 1 and await client.shared.keyspace.has_store(client.map):

@@ -43,13 +43,9 @@ def encode(words: list[bytes]) -> bytes:
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
-def outcome(
-    data: bytes, cuts: list[int], *, is_pure: bool = False
-) -> tuple[list[list[bytes]], str]:
+def outcome(data: bytes, cuts: list[int]) -> tuple[list[list[bytes]], str]:
     """Parse `data` in pieces of the lengths `cuts`; return the commands and the error text, if any."""
-    parser = RequestParser(LIMITS)
-    if is_pure:
-        parser._hiredis = None
+    parser = RequestParser()
     found: list[list[bytes]] = []
     at = turn = 0
     while at < len(data):
@@ -57,9 +53,11 @@ def outcome(
         at, turn = at + len(piece), turn + 1
         parser.feed(piece)
         try:
-            while (command := parser.next()) is not None:
-                assert command
-                found.append(command)
+            while parser.unparsed_bytes >= parser.needed_bytes:
+                parser.parse(LIMITS)
+                assert all(parser.commands)
+                found += parser.commands
+                parser.commands.clear()
         except ProtocolError as error:
             return found, str(error)
         held_max = LINE_BYTES_MAX + LIMITS.request_bytes_max + len(piece)
@@ -85,16 +83,9 @@ REPLIES = st.sampled_from(
 
 
 @given(st.lists(REPLIES | st.sampled_from([[b"a"], [b"b", b""], [b"c"] * 51]).map(encode)), CUTS)
-def test_hiredis_makes_no_difference(pieces: list[bytes], cuts: list[int]) -> None:
-    """It accepts every reply of RESP3, and the port must not."""
+def test_replies_among_commands_are_read_alike_in_any_pieces(
+    pieces: list[bytes], cuts: list[int]
+) -> None:
     data = b"".join(pieces)
 
-    assert outcome(data, cuts, is_pure=True) == outcome(data, [10 * cut for cut in cuts])
-
-
-def test_hiredis_parses_regular_commands() -> None:
-    parser = RequestParser(LIMITS)
-    parser.feed(encode([b"GET", b"k"]) * 2)
-
-    assert [b"GET", b"k"] == parser.next()
-    assert parser._reader is not None
+    assert outcome(data, cuts) == outcome(data, [10 * cut for cut in cuts])

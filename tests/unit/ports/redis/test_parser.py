@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cache.ports.redis.parser import (
-    LARGE_BULK_BYTES,
+    GROUP_LINES,
     ProtocolError,
     RequestLimits,
     RequestParser,
@@ -17,12 +17,14 @@ LIMITS = RequestLimits(arguments_max=10, bulk_bytes_max=100_000, request_bytes_m
 
 def commands(data: bytes, limits: RequestLimits = LIMITS, *, step: int = 0) -> list[list[bytes]]:
     """Return the commands of a stream that is fed whole, or `step` bytes at a time."""
-    parser = RequestParser(limits)
+    parser = RequestParser()
     found = []
     for at in range(0, len(data), step or max(1, len(data))):
         parser.feed(data[at : at + (step or len(data))])
-        while (command := parser.next()) is not None:
-            found.append(command)
+        while parser.unparsed_bytes >= parser.needed_bytes:
+            parser.parse(limits)
+            found += parser.commands
+            parser.commands.clear()
     return found
 
 
@@ -36,13 +38,25 @@ def test_commands_are_found_whatever_the_pieces(step: int) -> None:
     assert found == [[b"GET", b"a\r\nb"], [b""], [b"PING", b"x"], [b"QUIT"]]
 
 
-def test_only_what_is_asked_for_is_parsed() -> None:
-    """Pending commands stay unparsed and count towards `waiting_bytes`."""
-    parser = RequestParser(LIMITS)
-    parser.feed(b"PING\r\n" * 3)
+def test_a_group_is_bounded() -> None:
+    """Further commands stay unparsed and count towards `waiting_bytes`."""
+    parser = RequestParser()
+    parser.feed(b"PING\r\n" * (GROUP_LINES + 2))
 
-    assert parser.next() == [b"PING"]
-    assert parser.waiting_bytes == 12
+    parser.parse(LIMITS)
+
+    assert (len(parser.commands), parser.waiting_bytes) == (GROUP_LINES, 12)
+
+
+def test_commands_before_an_error_come_first() -> None:
+    parser = RequestParser()
+    parser.feed(b"PING\r\n*2000000000\r\n")
+
+    parser.parse(LIMITS)
+
+    assert parser.commands.pop() == [b"PING"]
+    with pytest.raises(ProtocolError, match="invalid multibulk length"):
+        parser.parse(LIMITS)
 
 
 def test_nothing_and_null_are_skipped() -> None:
@@ -50,7 +64,7 @@ def test_nothing_and_null_are_skipped() -> None:
     assert commands(b"\r\n\n*0\r\n*-1\r\n  \r\nPING\n") == [[b"PING"]]
 
 
-@pytest.mark.parametrize("step", [0, 1000, LARGE_BULK_BYTES])
+@pytest.mark.parametrize("step", [0, 1000, 40_000])
 def test_large_strings_are_gathered_in_place(step: int) -> None:
     """The string may arrive in pieces of any size, followed by further commands."""
     value = bytes(range(256)) * 256
