@@ -12,12 +12,16 @@ from cache.errors import (
     CodecError,
     ConfigError,
     ConnectionLostError,
+    CorruptStorageError,
+    Fatal,
     ForkedProcessError,
     IndeterminateError,
     JoinRefusedError,
+    KeyConflictError,
     LoaderError,
     LockLostError,
     LockTimeoutError,
+    MovedError,
     NoQuorumError,
     NotLeaderError,
     NotOwnerError,
@@ -27,13 +31,23 @@ from cache.errors import (
     RejectedError,
     RemoteProtocolError,
     ResultLostError,
+    RunCancelledError,
+    SessionLostError,
     SignatureError,
+    StorageError,
+    StorageFullError,
+    StorageMismatchError,
     StoreError,
+    TaskFailedError,
+    TooLargeError,
     UnavailableError,
     UnknownProcessorError,
+    UnknownRunError,
+    UsageError,
     WrongLoopError,
     WrongTypeError,
 )
+from cache.runtime.exports import lazily
 from cache.values.durations import DEFAULT
 
 if TYPE_CHECKING:
@@ -41,6 +55,7 @@ if TYPE_CHECKING:
     from cache.backends.local import LocalCache, NullCache
     from cache.cluster.opened import ClusterCache
     from cache.decorator import Cached, CacheInfo, cached
+    from cache.durable.ready import CommandError, HttpClientError, HttpError
     from cache.features.collections.handles import Hash, List, Set, SortedSet
     from cache.features.events import EntryEvent, EntryEvents, EventsMissed
     from cache.features.loads.flights import Loaded
@@ -75,15 +90,21 @@ __all__ = [
     "ClosedError",
     "ClusterCache",
     "CodecError",
+    "CommandError",
     "ConfigError",
     "ConnectionLostError",
+    "CorruptStorageError",
     "EntryEvent",
     "EntryEvents",
     "EventsMissed",
+    "Fatal",
     "ForkedProcessError",
     "Hash",
+    "HttpClientError",
+    "HttpError",
     "IndeterminateError",
     "JoinRefusedError",
+    "KeyConflictError",
     "LessThan",
     "List",
     "Loaded",
@@ -96,6 +117,7 @@ __all__ = [
     "MapPolicy",
     "MapStore",
     "MoreThan",
+    "MovedError",
     "MutableEntry",
     "NoQuorumError",
     "NotLeaderError",
@@ -111,19 +133,28 @@ __all__ = [
     "ReliableTopic",
     "RemoteProtocolError",
     "ResultLostError",
+    "RunCancelledError",
+    "SessionLostError",
     "Set",
     "SignatureError",
     "SignedPickle",
     "SortedSet",
+    "StorageError",
+    "StorageFullError",
+    "StorageMismatchError",
     "StoreConfig",
     "StoreError",
     "SyncCache",
     "SyncLock",
+    "TaskFailedError",
+    "TooLargeError",
     "Topic",
     "TopicCounts",
     "TopicMessage",
     "UnavailableError",
     "UnknownProcessorError",
+    "UnknownRunError",
+    "UsageError",
     "ValueType",
     "WrongLoopError",
     "WrongTypeError",
@@ -132,8 +163,9 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> object:
-    names_by_module = {
+__getattr__, __dir__ = lazily(
+    __name__,
+    {
         "cluster.opened": "ClusterCache",
         "decorator": "CacheInfo Cached cached",
         "values.entries": "CacheEntry CacheStats",
@@ -149,22 +181,11 @@ def __getattr__(name: str) -> object:
         "features.loads.flights": "Loaded",
         "api": "Cache",
         "backends.local": "LocalCache NullCache",
-        "urls": "open",
+        "urls": "open=open_cache",
         "values.serializers": "SignedPickle",
         "store.policies": "MapPolicy",
         "sync": "SyncCache SyncLock",
         "values.value_types": "ValueType",
-    }
-    for module, names in names_by_module.items():
-        if name in names.split():
-            from importlib import import_module  # noqa: PLC0415  # Keeps `import cache` fast.
-
-            own_name = "open_cache" if name == "open" else name
-            found: object = getattr(import_module(f"cache.{module}"), own_name)
-            globals()[name] = found
-            return found
-    raise AttributeError(f"module 'cache' has no attribute {name!r}")
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+        "durable.ready": "CommandError HttpClientError HttpError",
+    },
+)

@@ -1,8 +1,23 @@
-"""The exceptions of this library, organised by whether the operation was applied.
+"""The exceptions of this library, organised by whether the operation was applied. `cache` exports all.
 
-`RejectedError` and its subclasses mean *not applied, safe to retry*. `IndeterminateError` and its subclasses
-mean *may have been applied*: resending the same operation id is safe, but repeating the call may apply it
-twice. Most other errors report a mistake of the caller or a closed node.
+    CacheError
+        RejectedError           not applied, so it is safe to retry
+            UnavailableError  OverloadedError  NoQuorumError  NotOwnerError  NotLeaderError
+            LockTimeoutError  SessionLostError  StoreError  UnknownProcessorError
+        IndeterminateError      may have been applied, so a retry may apply it twice
+            OperationTimeoutError  ConnectionLostError  ResultLostError  BatchError
+        ClosedError
+            ForkedProcessError
+        CodecError
+            TooLargeError
+        StorageError
+            StorageFullError  StorageMismatchError  CorruptStorageError
+        ConfigError  UsageError  WrongLoopError  WrongTypeError  SignatureError
+        JoinRefusedError  RemoteProtocolError  LockLostError  LoaderError  ProcessorError
+        TaskFailedError  RunCancelledError  UnknownRunError  KeyConflictError  MovedError
+    Fatal                       an application raises it in a task
+
+Other modules define only exceptions that the library catches itself, or that a ready-made task fails with.
 """
 
 from __future__ import annotations
@@ -34,6 +49,10 @@ class ForkedProcessError(ClosedError):
 
 class CodecError(CacheError, ValueError):
     """A key or value cannot be encoded or decoded, or is over its size limit."""
+
+
+class TooLargeError(CodecError):
+    """A value or a run exceeds a limit of `AppConfig`, or an entry a local cache's `max_bytes`."""
 
 
 class RemoteProtocolError(CacheError):
@@ -147,15 +166,14 @@ NO_RESPONSE: Final = (IndeterminateError, NotOwnerError, UnavailableError)
 
 
 class StorageError(CacheError):
-    """A store failed or rejected an operation. Unacknowledged writes may or may not be stored."""
+    """A file or the database of this library failed, or another process has it open.
+
+    Unacknowledged writes may or may not be stored.
+    """
 
 
 class StorageFullError(StorageError):
     """The disk is full, or the store reached its limit. The store has stopped: free space and reopen it."""
-
-
-class StorageFailedError(StorageError):
-    """The device or file system reported an error. The store has stopped, and later writes are uncertain."""
 
 
 class CorruptStorageError(StorageError):
@@ -166,12 +184,39 @@ class CorruptStorageError(StorageError):
         self.record = record
 
 
-class StorageInUseError(StorageError):
-    """Another process (or another store in this one) has the directory open."""
-
-
 class StorageMismatchError(StorageError):
     """The store belongs to another cluster or node, or was written by a newer version of this library."""
+
+
+class Fatal(Exception):  # noqa: N818  # Applications write `raise Fatal(…)`.
+    """Raise this, or a subclass, in a task to fail it without a retry."""
+
+
+class TaskFailedError(CacheError):
+    """A run failed after its last attempt. `__cause__` is the exception of that attempt.
+
+    A step or an entity raises it in place of an exception whose class is unknown in this process.
+    """
+
+
+class RunCancelledError(CacheError):
+    """The run was cancelled, so it has no result."""
+
+
+class UnknownRunError(CacheError, LookupError):
+    """No run has this id. It was never submitted, or it ended and has been removed."""
+
+
+class KeyConflictError(CacheError):
+    """The key belongs to a call with other arguments. Nothing was changed."""
+
+
+class MovedError(CacheError):
+    """The work of the application is being moved to another store, or has moved. Nothing was changed."""
+
+
+class UsageError(CacheError, RuntimeError):
+    """A call is not allowed where it was made, for example a step outside a run. It is never retried."""
 
 
 def require(condition: bool, field_name: str, value: object, rule: str) -> None:

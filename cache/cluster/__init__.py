@@ -5,6 +5,8 @@ Names are imported on first use, so that a client or a configuration does not lo
 
 from typing import TYPE_CHECKING
 
+from cache.runtime.exports import lazily
+
 if TYPE_CHECKING:
     from cache.cluster.admission.requests import JoinRequest
     from cache.cluster.client.client import ClientStats, ClusterClient
@@ -153,61 +155,48 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> object:
-    names_by_module = {
-        "admission.requests": "JoinRequest",
-        "client.client": "ClientStats ClusterClient",
-        "client.member": "RemoteMember",
-        "cluster_events": (
+__getattr__, __dir__ = lazily(
+    __name__,
+    {
+        "cluster.admission.requests": "JoinRequest",
+        "cluster.client.client": "ClientStats ClusterClient",
+        "cluster.client.member": "RemoteMember",
+        "cluster.cluster_events": (
             "ClusterEvent ClusterEvents EventsMissed JoinDecided JoinRequested"
             " MemberJoined MemberLeft MemberSuspect PartitionLost PartitionMoved SplitMerged"
         ),
-        "config": (
+        "cluster.config": (
             "ClusterConfig ConsistentConfig GossipConfig LimitsConfig"
             " MapPolicy MapStore StoreConfig TlsConfig"
         ),
-        "consistent.consistent": "Consistent",
-        "consistent.election": "ConsistentElection Leader",
-        "consistent.lock": "ConsistentLock",
-        "consistent.log": "ConsistentLog LogPage LogRecord",
-        "consistent.map": "ConsistentMap ConsistentRegister Versioned",
-        "consistent.numbers": "ConsistentCounter ConsistentIds ConsistentLatch",
-        "consistent.semaphore": "ConsistentSemaphore",
-        "discovery.base": "Discovery Presence",
-        "discovery.callback": "PeersFunction",
-        "discovery.dns": "DnsPeers",
-        "discovery.etcd": "EtcdPeers",
-        "discovery.file": "PeersFile",
-        "discovery.finder": "StaticPeers",
-        "discovery.siblings": "Siblings siblings_config",
-        "inspection": "NodeStats",
-        "leaving": "DrainReceipt",
-        "maps": "DistributedLock DistributedMap",
-        "membership.members": "Member MemberState",
-        "near.settings": "MapStats NearCache",
-        "node": "Node",
-        "placement.table": "Row Table",
-        "raft.status": "GroupInfo",
-        "replication.healing": "MergeReport",
-    }
-    homes = {f"cluster.{module}": names for module, names in names_by_module.items()}
-    homes |= {
+        "cluster.consistent.consistent": "Consistent",
+        "cluster.consistent.election": "ConsistentElection Leader",
+        "cluster.consistent.lock": "ConsistentLock",
+        "cluster.consistent.log": "ConsistentLog LogPage LogRecord",
+        "cluster.consistent.map": "ConsistentMap ConsistentRegister Versioned",
+        "cluster.consistent.numbers": "ConsistentCounter ConsistentIds ConsistentLatch",
+        "cluster.consistent.semaphore": "ConsistentSemaphore",
+        "cluster.discovery.base": "Discovery Presence",
+        "cluster.discovery.callback": "PeersFunction",
+        "cluster.discovery.dns": "DnsPeers",
+        "cluster.discovery.etcd": "EtcdPeers",
+        "cluster.discovery.file": "PeersFile",
+        "cluster.discovery.finder": "StaticPeers",
+        "cluster.discovery.siblings": "Siblings siblings_config",
+        "cluster.inspection": "NodeStats",
+        "cluster.leaving": "DrainReceipt",
+        "cluster.maps": "DistributedLock DistributedMap",
+        "cluster.membership.members": "Member MemberState",
+        "cluster.near.settings": "MapStats NearCache",
+        "cluster.node": "Node",
+        "cluster.placement.table": "Row Table",
+        "cluster.raft.status": "GroupInfo",
+        "cluster.replication.healing": "MergeReport",
         "features.events": "EntryEvent EntryEvents",
         "features.locks": "LockToken",
         "features.processors": "MutableEntry",
         "features.queries.conditions": "AtLeast AtMost Between LessThan MoreThan",
         "features.topics.plain": "Subscription Topic TopicCounts TopicMessage TopicPattern",
         "features.topics.reliable": "BEGINNING ReliableMessage ReliableSubscription ReliableTopic",
-    }
-    from importlib import import_module  # noqa: PLC0415  # Keeps `import cache.cluster` fast.
-
-    for module, names in homes.items():
-        if name in names.split():
-            found: object = getattr(import_module(f"cache.{module}"), name)
-            globals()[name] = found
-            return found
-    raise AttributeError(f"module 'cache.cluster' has no attribute {name!r}")
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    },
+)

@@ -18,7 +18,7 @@ from typing import Final
 
 from cache.cluster.config.cluster import NAME_PATTERN
 from cache.cluster.storage.sqlite import DATABASE
-from cache.errors import CorruptStorageError, StorageFailedError, StorageMismatchError
+from cache.errors import CorruptStorageError, StorageError, StorageMismatchError
 from cache.runtime.file_owners import make_folders
 from cache.runtime.folders import sync_folder
 
@@ -32,7 +32,7 @@ def kept_name(data_dir: str, proposed: str) -> str:
     Raises:
         StorageMismatchError: a member with a configured name left its data there.
         CorruptStorageError: the file does not hold a name.
-        StorageFailedError: the file cannot be read or written.
+        StorageError: the file cannot be read or written.
     """
     folder = Path(data_dir)
     path = folder / NAME
@@ -42,7 +42,7 @@ def kept_name(data_dir: str, proposed: str) -> str:
             _write_once(path, proposed)
         text = path.read_bytes()[: NAME_BYTES_MAX + 1].decode("utf-8", "replace")
     except OSError as error:
-        raise StorageFailedError(f"{path}: {error}") from error
+        raise StorageError(f"{path}: {error}") from error
     name = text.removesuffix("\n")
     if not NAME_PATTERN.fullmatch(name):
         raise CorruptStorageError(

@@ -7,16 +7,6 @@ from cache.durable.cron import Tick
 from cache.durable.data.rows import RunState, Why
 from cache.durable.declaring import TaskOptions
 from cache.durable.entities import Entities, Entity, task
-from cache.durable.errors import (
-    Fatal,
-    KeyConflictError,
-    MovedError,
-    RunCancelledError,
-    TaskFailedError,
-    TooLargeError,
-    UnknownRunError,
-    UsageError,
-)
 from cache.durable.placement import Workers
 from cache.durable.ready import (
     CommandError,
@@ -44,6 +34,16 @@ from cache.durable.steps import (
 )
 from cache.durable.sync import SyncApp, SyncRun
 from cache.durable.tasks import BlockingTask, Task
+from cache.errors import (
+    Fatal,
+    KeyConflictError,
+    MovedError,
+    RunCancelledError,
+    TaskFailedError,
+    TooLargeError,
+    UnknownRunError,
+    UsageError,
+)
 
 __all__ = [
     "App",

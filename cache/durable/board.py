@@ -16,13 +16,12 @@ from cache.durable.config import check_run_id
 from cache.durable.data.overview import ReadTimeline, origin_of
 from cache.durable.data.requests import Retry
 from cache.durable.data.rows import RunState, StepKind
-from cache.durable.errors import UnknownRunError
 from cache.durable.runs import Run, Runs
 from cache.durable.session import Session
 from cache.durable.statuses import WAITS, RunStatus, StepStatus, statuses_of, timeline_of
 from cache.durable.summaries import ROWS_MAX, Json, faults_of, is_same_code, summarize
 from cache.durable.values import LED_TO
-from cache.errors import ConfigError
+from cache.errors import ConfigError, UnknownRunError
 
 # Any: JSON values, in this whole module.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from cache.durable.errors import UsageError
+from cache.errors import UsageError
 
 # Any: the functions that `SyncApp.call` takes.
 

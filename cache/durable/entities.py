@@ -12,7 +12,6 @@ from cache.durable.catalog import EntitySpec
 from cache.durable.config import NAME_LENGTH_MAX, check_name
 from cache.durable.data.queries import FindEntities
 from cache.durable.data.rows import StepKind, Why
-from cache.durable.errors import KeyConflictError
 from cache.durable.frames import CURRENT, Turn, check_may_await_run, must_await, turn_error
 from cache.durable.runs import PAGE_MAX
 from cache.durable.session import Session
@@ -21,7 +20,7 @@ from cache.durable.turns import Call, take_turn
 from cache.durable.values import Failure, digest_of
 from cache.durable.worker.branch import Branch, Decode, current_branch, decode_result
 from cache.durable.worker.step import Step
-from cache.errors import ConfigError, require
+from cache.errors import ConfigError, KeyConflictError, require
 from cache.runtime.retries import FOREGROUND
 from cache.values.codec import decode_value
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from cache.durable.data.requests import Submit
 from cache.durable.data.rows import Reported
-from cache.durable.errors import UsageError
+from cache.errors import UsageError
 
 # Any: the results of the application's functions, in this whole module.
 

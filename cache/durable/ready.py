@@ -13,8 +13,9 @@ from io import FileIO
 from typing import Any, Final
 
 from cache.durable.config import Duration, seconds
-from cache.durable.errors import Fatal, RetryLaterError, TooLargeError, UsageError
+from cache.durable.errors import RetryLaterError
 from cache.durable.frames import own_call_id
+from cache.errors import Fatal, TooLargeError, UsageError
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.forks import watch
 

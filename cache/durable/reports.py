@@ -8,7 +8,6 @@ from typing import Final, Self
 from cache.durable.client import Client
 from cache.durable.data.queries import CountRuns, FindEntities, FindRuns, ReadDuties, ReadSteps
 from cache.durable.data.rows import RunState, shard_of
-from cache.durable.errors import TooLargeError
 from cache.durable.runs import PAGE_MAX, pages_of
 from cache.durable.schedules import describe_schedules
 from cache.durable.statuses import (
@@ -19,6 +18,7 @@ from cache.durable.statuses import (
     statuses_of,
     timeline_of,
 )
+from cache.errors import TooLargeError
 
 ROWS_MAX: Final = 10_000
 """The runs of each state, and the entities, that a report has."""

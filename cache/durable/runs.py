@@ -16,7 +16,6 @@ from cache.durable.data.queries import FindRuns, Page, ReadRuns
 from cache.durable.data.requests import Cancel, Once, Purge, Retry, Send, receipt_of
 from cache.durable.data.rows import RunState, StepKind
 from cache.durable.data.tables import unknown_run
-from cache.durable.errors import UnknownRunError, UsageError
 from cache.durable.frames import awaited, check_may_await_run
 from cache.durable.session import Session
 from cache.durable.statuses import RunStatus, statuses_of
@@ -24,7 +23,7 @@ from cache.durable.values import PLAIN, Codec, digest_of
 from cache.durable.worker.branch import current_branch, decode_result
 from cache.durable.worker.children import await_result
 from cache.durable.worker.step import Step
-from cache.errors import ConfigError, require
+from cache.errors import ConfigError, UnknownRunError, UsageError, require
 from cache.values.codec import decode_value
 
 R = TypeVar("R")

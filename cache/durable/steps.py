@@ -16,13 +16,12 @@ from typing import Any, Final, NoReturn, TypeVar, overload
 from cache.durable.config import Duration, check_name, instant, seconds
 from cache.durable.data.rows import Reported, StepKind, Why
 from cache.durable.entities import TASK_MARK
-from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Frame, awaited_step, own_call_id
 from cache.durable.values import Failure, message_of
 from cache.durable.worker.branch import decode_result, require_branch
 from cache.durable.worker.execution import Restarted, Wait
 from cache.durable.worker.step import Step
-from cache.errors import CodecError, require
+from cache.errors import CodecError, UsageError, require
 from cache.values.codec import decode_value, encode_value
 from cache.values.value_types import ValueType
 

@@ -14,14 +14,13 @@ from cache.durable.config import Duration, seconds
 from cache.durable.data.requests import Submit
 from cache.durable.databases.memory import InMemory
 from cache.durable.ending import close_at_sigterm, is_child, is_pool_child
-from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Turn
 from cache.durable.runs import Run
 from cache.durable.session import Session
 from cache.durable.statuses import RunStatus
 from cache.durable.tasks import BaseTask
 from cache.durable.worker.branch import Branch
-from cache.errors import ClosedError, WrongLoopError
+from cache.errors import ClosedError, UsageError, WrongLoopError
 from cache.runtime.background import IS_INSPECTED, check_may_wait, loop_thread, submit, wait_for
 from cache.runtime.forks import watch
 from cache.runtime.threads import late_lock

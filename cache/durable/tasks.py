@@ -18,7 +18,6 @@ from cache.durable.client import Client
 from cache.durable.config import Duration, check_name, check_run_id, instant, seconds
 from cache.durable.data.requests import Submit
 from cache.durable.data.rows import StepKind
-from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Turn, awaited, must_await, plain_call, turn_error
 from cache.durable.placement import Workers, check_priority
 from cache.durable.runs import Run
@@ -27,7 +26,7 @@ from cache.durable.values import digest_of
 from cache.durable.worker.branch import Branch, decode_result, require_branch
 from cache.durable.worker.children import delegate, map_calls
 from cache.durable.worker.step import Step
-from cache.errors import require
+from cache.errors import UsageError, require
 from cache.runtime.coroutines import AsyncCallable
 from cache.runtime.threads import running_loop
 

@@ -17,8 +17,8 @@ from typing import Any, Final, TypeVar
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from cache.durable.errors import RetryLaterError, TaskFailedError, TooLargeError, is_final
-from cache.errors import CodecError, ConfigError
+from cache.durable.errors import RetryLaterError, is_final
+from cache.errors import CodecError, ConfigError, TaskFailedError, TooLargeError
 from cache.values.codec import decode_value, encode_value
 from cache.values.value_types import (
     UNRESOLVED,

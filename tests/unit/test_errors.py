@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
+import ast
+import re
+from pathlib import Path
 
+import pytest
+from msgspec.structs import replace
+
+import cache
 from cache import errors
+from cache.durable.values import Failure
 from cache.errors import (
     CacheError,
     CodecError,
@@ -27,7 +34,9 @@ def _all_errors() -> list[type[BaseException]]:
     return [
         value
         for value in vars(errors).values()
-        if isinstance(value, type) and value.__module__ == errors.__name__
+        if isinstance(value, type)
+        and value.__module__ == errors.__name__
+        and value is not errors.Fatal
     ]
 
 
@@ -72,3 +81,39 @@ def test_error_is_caught_by_the_builtin_users_know(
 ) -> None:
     """Code written against the standard library's exceptions keeps working."""
     assert issubclass(error, builtin)
+
+
+def test_the_package_exports_every_error() -> None:
+    """An error that is defined elsewhere is a detail of an exported one, or never leaves the library."""
+    defined = {one.__name__ for one in _all_errors()}
+    direct = {
+        node.name
+        for path in Path(cache.__file__).parent.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ClassDef) and "CacheError" in map(ast.unparse, node.bases)
+    }
+
+    assert all(getattr(cache, name) is getattr(errors, name) for name in defined)
+    assert defined <= set(cache.__all__)
+    assert direct - defined == {"FencedError"}  # A worker drops the run that it has lost.
+
+
+def test_the_docstring_shows_the_tree() -> None:
+    tree, shown, above = errors.__doc__.split("\n\n")[1], {}, {}
+    for line in tree.splitlines():
+        depth = len(line) - len(line.lstrip())
+        for name in re.findall(r"[A-Z]\w+", line):
+            shown[name], above[depth] = above.get(depth - 4, "Exception"), name
+
+    assert shown == {
+        one.__name__: one.__bases__[0].__name__ for one in (*_all_errors(), errors.Fatal)
+    }
+
+
+@pytest.mark.parametrize(
+    "kind", [cache.Fatal, cache.TooLargeError, cache.UsageError, cache.KeyConflictError]
+)
+def test_a_failure_that_the_first_release_stored_keeps_its_class(kind: type[Exception]) -> None:
+    stored = replace(Failure.of(kind("no")), module="cache.durable.errors", bases=())
+
+    assert type(stored.rebuild()) is kind

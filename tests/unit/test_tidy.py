@@ -378,7 +378,7 @@ def packages_only_reexport(source: Source) -> Iterator[str]:
                 continue
             case ast.If(test=ast.Name(id="TYPE_CHECKING")):
                 continue
-            case ast.FunctionDef(name="__getattr__" | "__dir__"):  # a lazy re-export
+            case ast.Assign(value=ast.Call(func=ast.Name(id="lazily"))):
                 continue
             case _:
                 yield source.at(node, "an __init__.py only re-exports; move this into a module")

@@ -29,6 +29,7 @@ from xxhash import xxh3_64_intdigest
 
 from cache.runtime.folders import sync_data, sync_folder
 from cache.runtime.threads import singleton
+from cache.store.shards import BusyError, DamagedError
 
 DATABASE: Final = "log.sqlite"
 WITNESS: Final = "witness"
@@ -50,14 +51,6 @@ READ: Final = (
     " from (select * from log where number > ?1 and number <= ?2 order by number)"
 )
 ROWS_MAX: Final = 1 << 62
-
-
-class BusyError(Exception):
-    """Another process is in the way. Try again."""
-
-
-class DamagedError(Exception):
-    """Something that was written is missing or has changed."""
 
 
 class LogFile:

@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from cache.cluster.consistent.host_file import BusyError
 from cache.cluster.consistent.host_replica import CARE_INTERVAL, HostReplica, Operation
 from cache.cluster.consistent.session import GroupCall, Session, SessionKeeper
 from cache.cluster.consistent.session_files import SessionFiles
@@ -38,6 +37,7 @@ from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
 from cache.runtime.threads import in_thread, thread_pool
+from cache.store.shards import BusyError
 
 logger = GuardedLogger(__name__)
 

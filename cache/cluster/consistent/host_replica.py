@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from cache.cluster.consistent.earlier_log import reject_other_groups
-from cache.cluster.consistent.host_file import FILES, BusyError, DamagedError, LogFile, create
+from cache.cluster.consistent.host_file import FILES, LogFile, create
 from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.raft.messages import Kind, LogEntry
 from cache.cluster.raft.sessions import Applied, AppliedState
@@ -33,6 +33,7 @@ from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
 from cache.store.machine import NETWORK_FILE_SYSTEMS, file_system, free_bytes
 from cache.store.private import make_private_folder
+from cache.store.shards import BusyError, DamagedError
 from cache.upgrades.shared_log import read_shared_log
 
 logger = GuardedLogger(__name__)

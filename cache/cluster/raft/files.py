@@ -29,7 +29,7 @@ from cache.errors import (
     CacheError,
     ClosedError,
     CorruptStorageError,
-    StorageFailedError,
+    StorageError,
     StorageFullError,
     StorageMismatchError,
 )
@@ -260,9 +260,7 @@ class Files:
             if isinstance(error, apsw.FullError):
                 raise StorageFullError(f"{text}; make room, and restart this member") from error
             if isinstance(error, OSError | apsw.IOError | apsw.CantOpenError | apsw.ReadOnlyError):
-                raise StorageFailedError(
-                    f"{text}; mend the disk, and restart this member"
-                ) from error
+                raise StorageError(f"{text}; mend the disk, and restart this member") from error
             raise CorruptStorageError(f"{text}; {REMEDY}") from error
 
     def close(self) -> None:

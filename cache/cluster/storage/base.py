@@ -205,7 +205,7 @@ class Storage(Protocol):
 
         Raises:
             StorageMismatchError: the store belongs to another cluster or node, or has a newer format.
-            StorageInUseError: the store is already open elsewhere.
+            StorageError: the store is already open elsewhere.
             CorruptStorageError: the store cannot be read at all.
         """
         ...
@@ -236,7 +236,7 @@ class Storage(Protocol):
             CorruptStorageError: a write concerns a damaged group.
             OverloadedError: too many bytes are pending.
             StorageFullError: from the future; the disk is full.
-            StorageFailedError: from the future; the device failed.
+            StorageError: from the future; the device failed.
         """
         ...
 

@@ -41,9 +41,7 @@ from cache.errors import (
     CorruptStorageError,
     ForkedProcessError,
     StorageError,
-    StorageFailedError,
     StorageFullError,
-    StorageInUseError,
     StorageMismatchError,
 )
 from cache.runtime.asyncio_cleanup import shielded
@@ -135,7 +133,7 @@ class SqliteStorage(RecordedStorage):
         try:
             self._take_lock()
         except OSError as error:
-            raise StorageFailedError(f"{self.directory}: {error}") from error
+            raise StorageError(f"{self.directory}: {error}") from error
         self._closing, self._waiting = False, []
         self._ended = loop.create_future()
         opened: asyncio.Future[None] = loop.create_future()
@@ -152,14 +150,14 @@ class SqliteStorage(RecordedStorage):
 
     def _take_lock(self) -> None:
         if not HAS_FILE_LOCKS:
-            raise StorageFailedError(f"{self.directory}: a store needs flock, which Windows lacks")
+            raise StorageError(f"{self.directory}: a store needs flock, which Windows lacks")
         make_folders(self.directory)
         _check_owners(self.directory)
         descriptor = os.open(self.directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         self._lock_descriptor = descriptor  # `_end` closes it after any error.
         if not lock_file(descriptor):
             owner = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
-            raise StorageInUseError(
+            raise StorageError(
                 f"{self.directory} is open in process {owner or '(unknown)'}; give each node a "
                 "directory of its own, or end that process. Workers that share a URL need "
                 "`cluster://siblings/…`; `dump_dir` instead of `data_dir` keeps only their maps"
@@ -468,9 +466,7 @@ def _translated(error: Exception, directory: Path) -> Exception:
             )
         case apsw.SQLITE_CORRUPT | apsw.SQLITE_NOTADB:
             translated = CorruptStorageError(f"{text}; {REMEDY}", DATABASE)
-        case apsw.SQLITE_BUSY | apsw.SQLITE_LOCKED:
-            translated = StorageInUseError(text)
         case _:
-            translated = StorageFailedError(text)
+            translated = StorageError(text)
     translated.__cause__ = error
     return translated

@@ -24,14 +24,9 @@ from cache.durable.data.rows import (
 )
 from cache.durable.data.tables import Tables
 from cache.durable.data.turns import DropTurn, EndTurn
-from cache.durable.errors import (
-    FencedError,
-    KeyConflictError,
-    RunCancelledError,
-    TooLargeError,
-    UnknownRunError,
-)
+from cache.durable.errors import FencedError
 from cache.durable.values import Failure
+from cache.errors import KeyConflictError, RunCancelledError, TooLargeError, UnknownRunError
 from cache.values.codec import encode_value
 
 R = TypeVar("R")

@@ -10,8 +10,8 @@ from cache.durable.data.holding import give_back
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import Activity, Offer, Row, RunState, ScheduleRecord
 from cache.durable.data.tables import Tables, encode
-from cache.durable.errors import CrashLoopError
 from cache.durable.values import Failure
+from cache.errors import Fatal
 
 _HELD = "worker IS NOT NULL AND activity IN (0, 1, 2) AND worker = ?"
 
@@ -90,7 +90,7 @@ class Remove(Operation[Interrupted], frozen=True):
             run.details.crashes += 1
             if run.details.crashes >= limit:
                 text = f"its worker died {limit} times while it ran (crashes_max)"
-                run.details.failure = Failure.of(CrashLoopError(text))
+                run.details.failure = Failure.of(Fatal(text))
                 transitions.end(tables, run, RunState.FAILED)
                 return False
             transitions.change_lane(run, is_suspect=run.details.crashes == limit - 1)

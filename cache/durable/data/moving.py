@@ -25,8 +25,7 @@ from cache.durable.data.members import Remove
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import Gate, Status
 from cache.durable.data.tables import Tables
-from cache.durable.errors import MovedError
-from cache.errors import ConfigError
+from cache.errors import ConfigError, MovedError
 
 # Any: the values of columns, in this whole module.
 

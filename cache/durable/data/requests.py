@@ -8,9 +8,8 @@ from cache.durable.data import transitions
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import Details, Kept, Row, RunState, Why, lane_of
 from cache.durable.data.tables import Tables, encode
-from cache.durable.errors import KeyConflictError, TooLargeError
 from cache.durable.values import digest_of
-from cache.errors import OverloadedError, UnavailableError
+from cache.errors import KeyConflictError, OverloadedError, TooLargeError, UnavailableError
 
 SIZE_INTERVAL: Final = 100
 """Number of small signals after which their total size is checked, because that reads them all."""

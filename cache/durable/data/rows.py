@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from cache.durable.errors import MovedError, RunCancelledError, TaskFailedError
 from cache.durable.placement import Workers
 from cache.durable.values import Failure
+from cache.errors import MovedError, RunCancelledError, TaskFailedError
 
 SHARD_COUNT: Final = 256
 

@@ -19,7 +19,7 @@ from cache.durable.data.rows import (
     Status,
     StepRecord,
 )
-from cache.durable.errors import UnknownRunError
+from cache.errors import UnknownRunError
 
 # Any: the values of columns, in this whole module.
 

@@ -12,7 +12,8 @@ import msgspec
 from cache.durable.data.operation import Operation
 from cache.durable.data.requests import Submit, add_receipt, find_receipt
 from cache.durable.data.tables import Tables, encode
-from cache.durable.errors import KeyConflictError, TurnLostError
+from cache.durable.errors import TurnLostError
+from cache.errors import KeyConflictError
 
 PLACE_LEASE: Final = 1.0
 """Seconds for which a caller keeps its place in the line of a lock without another request."""

@@ -17,13 +17,12 @@ from cache.durable.catalog import TaskSpec
 from cache.durable.data.kills import Culprit
 from cache.durable.data.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
 from cache.durable.data.transitions import reopened, steps_to_repeat
-from cache.durable.errors import TooLargeError, UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless, Turn, turn_error
 from cache.durable.values import PACKAGE, Failure, digest_of, message_of, outage_behind
 from cache.durable.worker.calls import attempt_task
 from cache.durable.worker.execution import Changed, Execution, Mode, Outcome, Restarted, Wait
 from cache.durable.worker.step import Step
-from cache.errors import CodecError, CorruptStorageError
+from cache.errors import CodecError, CorruptStorageError, TooLargeError, UsageError
 
 # Any: the results of the application's functions, in this whole module.
 

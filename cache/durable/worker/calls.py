@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any
 
 from cache.durable.catalog import TaskSpec
-from cache.durable.errors import UsageError
 from cache.durable.frames import CURRENT, Frame, Stepless
 from cache.durable.worker.threads import Threads
+from cache.errors import UsageError
 from cache.runtime.asyncio_cleanup import time_limit
 
 # Any: the results of the application's functions, in this whole module.

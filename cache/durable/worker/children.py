@@ -13,10 +13,10 @@ import msgspec
 from cache.durable.data.awaiting import Abandon, Await
 from cache.durable.data.requests import Submit
 from cache.durable.data.rows import Ending, Reported, Why, ending_name
-from cache.durable.errors import TooLargeError
 from cache.durable.values import Failure, digest_of
 from cache.durable.worker.execution import Wait
 from cache.durable.worker.step import Step
+from cache.errors import TooLargeError
 
 MAP_WINDOW: Final = 2000
 """Unfinished runs of one `map`. Other work then waits behind no more, and a cancellation stays short."""

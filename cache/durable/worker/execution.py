@@ -24,11 +24,11 @@ from cache.durable.client import Client
 from cache.durable.data.holding import Save
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import Reported, Row, StepRecord, Why, lane_of
-from cache.durable.errors import FencedError, RunCancelledError
+from cache.durable.errors import FencedError
 from cache.durable.values import Failure
 from cache.durable.worker.records import Mailbox, Steps
 from cache.durable.worker.threads import Threads
-from cache.errors import ClosedError
+from cache.errors import ClosedError, RunCancelledError
 from cache.runtime.asyncio_cleanup import shielded
 from cache.runtime.logs import GuardedLogger
 

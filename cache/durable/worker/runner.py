@@ -19,7 +19,7 @@ from cache.durable.data.claims import Room
 from cache.durable.data.look import News
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import Offer, Reported, Row, Why, begins_cleanup
-from cache.durable.errors import FencedError, UsageError
+from cache.durable.errors import FencedError
 from cache.durable.values import Failure
 from cache.durable.worker.branch import execute
 from cache.durable.worker.execution import (
@@ -32,7 +32,7 @@ from cache.durable.worker.execution import (
     Restarted,
 )
 from cache.durable.worker.threads import StartThread, Threads
-from cache.errors import ClosedError
+from cache.errors import ClosedError, UsageError
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
 

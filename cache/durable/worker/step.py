@@ -12,10 +12,9 @@ from cache.durable.data.holding import Perform, Record
 from cache.durable.data.requests import Once, Submit
 from cache.durable.data.rows import ATTEMPTS_KEPT, Attempt, StepRecord, Why
 from cache.durable.data.turns import EndTurn
-from cache.durable.errors import TooLargeError
 from cache.durable.values import Failure
 from cache.durable.worker.execution import Execution
-from cache.errors import OverloadedError
+from cache.errors import OverloadedError, TooLargeError
 
 OVERLOAD_PAUSE: Final = 1.0
 

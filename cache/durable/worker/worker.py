@@ -17,13 +17,13 @@ from cache.durable.data.look import Found, Look
 from cache.durable.data.members import Drain, Join, Reconcile, Remove
 from cache.durable.data.queries import ReadNames, ReadRuns
 from cache.durable.data.rows import Kept, Offer
-from cache.durable.errors import FencedError, MovedError
+from cache.durable.errors import FencedError
 from cache.durable.names import mismatches
 from cache.durable.worker.duties import Singletons, tick_of
 from cache.durable.worker.peers import Peers
 from cache.durable.worker.runner import Runner
 from cache.durable.worker.threads import StartThread
-from cache.errors import CacheError
+from cache.errors import CacheError, MovedError
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.retries import BACKGROUND

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from cache.runtime.exports import lazily
+
 if TYPE_CHECKING:
     from cache.integrations.django_tasks.backend import Backend as Backend
 
 
-def __getattr__(name: str) -> object:
-    """Import the backend on first use, because it needs Django 6 and the command does not."""
-    if name != "Backend":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from cache.integrations.django_tasks.backend import Backend  # noqa: PLC0415
-
-    return Backend
+# The backend needs Django 6, and the command does not.
+__getattr__, __dir__ = lazily(__name__, {"integrations.django_tasks.backend": "Backend"})

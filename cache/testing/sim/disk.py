@@ -32,7 +32,7 @@ from cache.cluster.storage.base import PENDING_BYTES_MAX, Identity
 from cache.cluster.storage.memory import SortedRecords
 from cache.cluster.storage.recorded import Found, Reader, RecordedStorage
 from cache.cluster.storage.records import Change, Cut, Record
-from cache.errors import StorageFailedError, StorageFullError, StorageInUseError
+from cache.errors import StorageError, StorageFullError
 from cache.testing.sim.kernel import Kernel
 
 T = TypeVar("T")
@@ -241,7 +241,7 @@ class SimStorage(RecordedStorage):
 
     async def _start(self) -> None:
         if self.disk.user is not None:
-            raise StorageInUseError(f"disk {self.disk.name} is open in {self.disk.user!r}")
+            raise StorageError(f"disk {self.disk.name} is open in {self.disk.user!r}")
         self.disk.user = self
         self.disk.recover()
         reader = _DiskReader(self.disk)
@@ -284,7 +284,7 @@ class SimStorage(RecordedStorage):
 
     def _synced(self) -> None:
         if not self.disk.sync():
-            self._fail(StorageFailedError(f"disk {self.disk.name}: input/output error"))
+            self._fail(StorageError(f"disk {self.disk.name}: input/output error"))
             return
         done, self._syncing = self._syncing, []
         for future in done:

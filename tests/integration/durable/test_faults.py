@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 
 from cache.durable import App, AppConfig, SyncApp
-from cache.errors import CorruptStorageError, StorageFailedError, UnavailableError
+from cache.errors import CorruptStorageError, StorageError, UnavailableError
 from tests.support.simulations.kills import ROOT
 
 pytestmark = pytest.mark.processes
@@ -146,10 +146,10 @@ async def test_a_failed_flush_is_not_acknowledged_and_nothing_follows_it(url, mo
     await app.start(worker=False)
     with monkeypatch.context() as patch:
         patch.setattr("cache.durable.databases.host.database.sync_data", fail)
-        with pytest.raises(StorageFailedError, match="Input/output error"):
+        with pytest.raises(StorageError, match="Input/output error"):
             await echo.submit("a")
 
-    with pytest.raises(StorageFailedError, match="check the disk, and restart"):
+    with pytest.raises(StorageError, match="check the disk, and restart"):
         await echo.submit("b")
     await app.close()
 

@@ -29,7 +29,7 @@ from cache.errors import (
     ConfigError,
     IndeterminateError,
     RejectedError,
-    StorageFailedError,
+    StorageError,
     StorageMismatchError,
     UnavailableError,
 )
@@ -335,7 +335,7 @@ def test_a_harmful_default_of_the_server_does_not_apply(postgres, setting, defau
 
 
 async def test_an_unreachable_server_fails_the_start_without_showing_the_password():
-    with pytest.raises(StorageFailedError, match=r"PostgreSQL at 127\.0\.0\.1/shop: ") as raised:
+    with pytest.raises(StorageError, match=r"PostgreSQL at 127\.0\.0\.1/shop: ") as raised:
         await App(f"postgresql://ada:hunter2@127.0.0.1:{free_port()}/shop").start()
 
     assert "hunter2" not in str(raised.value)

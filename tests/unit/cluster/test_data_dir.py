@@ -22,8 +22,7 @@ from cache.cluster.storage.base import FORMAT
 from cache.cluster.storage.sqlite import DATABASE
 from cache.errors import (
     CorruptStorageError,
-    StorageFailedError,
-    StorageInUseError,
+    StorageError,
     StorageMismatchError,
 )
 
@@ -118,7 +117,7 @@ def test_a_folder_that_cannot_be_made_is_said(tmp_path: Path) -> None:
     """A file is in its place."""
     (tmp_path / "file").write_text("")
 
-    with pytest.raises(StorageFailedError, match=r"file.*Not a directory"):
+    with pytest.raises(StorageError, match=r"file.*Not a directory"):
         kept_name(str(tmp_path / "file" / "data"), "node-1")
 
 
@@ -220,7 +219,7 @@ def test_a_second_process_is_refused(tmp_path: Path) -> None:
     ) as holder:
         assert holder.stdout is not None
         assert b"open\n" == holder.stdout.readline()
-        with pytest.raises(StorageInUseError, match=f"process {holder.pid}; give each.*dump_dir"):
+        with pytest.raises(StorageError, match=f"process {holder.pid}; give each.*dump_dir"):
             asyncio.run(use())
         holder.kill()
         holder.wait()
@@ -237,7 +236,7 @@ async def test_a_node_that_is_refused_its_folder_listens_nowhere(tmp_path: Path)
     config = ClusterConfig.local(name="a", data_dir=str(tmp_path))
     async with Node(config) as first:
         second = Node(config)
-        with pytest.raises(StorageInUseError, match=f"process {os.getpid()}"):
+        with pytest.raises(StorageError, match=f"process {os.getpid()}"):
             await second.start()
 
         assert not hasattr(second, "_rpc")

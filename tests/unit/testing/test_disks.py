@@ -16,7 +16,7 @@ from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
 from cache.cluster.raft.stored import LATEST, StoredLogs
 from cache.cluster.storage import Delete, Put, Storage
-from cache.errors import CorruptStorageError, StorageFailedError, StorageFullError
+from cache.errors import CorruptStorageError, StorageError, StorageFullError
 from cache.testing.cluster import TestCluster
 from cache.testing.running import cluster_test, run_cluster
 from cache.testing.worlds.processes import ProcessesWorld
@@ -166,7 +166,7 @@ def test_a_cluster_that_cannot_begin_leaves_no_folder(
         async with TestCluster(1, world=made, config=config):
             raise ZeroDivisionError
 
-    with pytest.raises((StorageFailedError, AssertionError), match="m0"):
+    with pytest.raises((StorageError, AssertionError), match="m0"):
         asyncio.run(begin())
 
     assert not folder.parent.exists()
@@ -200,10 +200,10 @@ def test_a_sync_that_fails_stops_the_store() -> None:
 
     async def scenario(cluster: TestCluster) -> None:
         cluster.disk(0, eio=1.0)
-        with pytest.raises(StorageFailedError):
+        with pytest.raises(StorageError, match=r"input/output error|has stopped"):
             await on(cluster, put)
         assert {"eio": 1} == cluster.mend_disk(0)
-        with pytest.raises(StorageFailedError):
+        with pytest.raises(StorageError, match=r"input/output error|has stopped"):
             await on(cluster, put)
 
     simulate(scenario)

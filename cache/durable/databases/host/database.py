@@ -25,7 +25,7 @@ from cache.durable.databases.host.file import FILE, Handle, damaged, storage_err
 from cache.durable.databases.host.mark import Mark, count_flush
 from cache.durable.databases.host.presence import REST, Presence
 from cache.durable.databases.sqlite import check_format, transact
-from cache.errors import StorageError, StorageFailedError, UnavailableError
+from cache.errors import StorageError, UnavailableError
 from cache.runtime.clock import Clock
 from cache.runtime.folders import sync_data, sync_folder
 from cache.runtime.retries import Backoff
@@ -167,7 +167,7 @@ class HostDatabase(Database):
                 raise FileNotFoundError("its files were removed")
         except OSError as error:
             text = f"cannot flush the jobs in {self._folder} ({error}); check the disk, and restart"
-            self._failure = StorageFailedError(text)
+            self._failure = StorageError(text)
             raise self._failure from error
         if count is not None:
             self._mark.put(count)

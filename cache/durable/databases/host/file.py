@@ -21,7 +21,6 @@ from cache.errors import (
     ClosedError,
     CorruptStorageError,
     StorageError,
-    StorageFailedError,
     StorageFullError,
     WrongLoopError,
 )
@@ -64,7 +63,7 @@ def storage_error(error: apsw.Error | OSError, folder: Path) -> StorageError:
         )
     if isinstance(error, apsw.CorruptError | apsw.NotADBError):
         return damaged(folder, str(error))
-    return StorageFailedError(f"cannot use the jobs in {folder}: {error}")
+    return StorageError(f"cannot use the jobs in {folder}: {error}")
 
 
 def damaged(folder: Path, cause: str) -> CorruptStorageError:

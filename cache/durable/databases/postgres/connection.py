@@ -23,7 +23,6 @@ from cache.errors import (
     ConfigError,
     CorruptStorageError,
     StorageError,
-    StorageFailedError,
     StorageFullError,
 )
 from cache.runtime.forks import watch
@@ -82,7 +81,7 @@ def failure(url: str, error: psycopg.Error) -> StorageError:
         return StorageFullError(text)
     if isinstance(error, psycopg.errors.DataCorrupted | psycopg.errors.IndexCorrupted):
         return CorruptStorageError(text)
-    return StorageFailedError(text)
+    return StorageError(text)
 
 
 def numbered(statement: str) -> str:

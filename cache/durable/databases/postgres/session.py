@@ -19,7 +19,7 @@ from cache.errors import (
     CacheError,
     CodecError,
     ConnectionLostError,
-    StorageFailedError,
+    StorageError,
     UnavailableError,
 )
 
@@ -138,7 +138,7 @@ def rejection(url: str, error: psycopg.Error) -> CacheError:
         return UnavailableError(
             f"{reported}; another transaction holds the application's lock, or has submitted the same key"
         )
-    if _is_passing(error) and type(reported) is StorageFailedError:
+    if _is_passing(error) and type(reported) is StorageError:
         return UnavailableError(str(reported))
     return reported
 

@@ -26,8 +26,7 @@ from cache.durable.databases.raft.messages import (
     Watch,
     encode,
 )
-from cache.durable.errors import TooLargeError
-from cache.errors import CacheError, IndeterminateError, NoQuorumError
+from cache.errors import CacheError, IndeterminateError, NoQuorumError, TooLargeError
 from cache.runtime.retries import BACKGROUND
 from cache.runtime.scope import Scope
 

@@ -14,13 +14,13 @@ from random import Random
 from typing import Final
 
 from cache.cluster.consistent import host_replica
-from cache.cluster.consistent.host_file import BusyError
 from cache.cluster.consistent.host_group import HostGroup
 from cache.cluster.consistent.host_replica import HostReplica
 from cache.errors import OperationTimeoutError, UnavailableError
 from cache.runtime.clock import Clock
 from cache.runtime.scope import Scope
 from cache.store.machine import default_parent
+from cache.store.shards import BusyError
 from tests.unit.cluster.consistent.groups import pause
 
 FILE_BYTES: Final = 2000

@@ -11,9 +11,8 @@ from cache.cluster.storage import Put
 from cache.cluster.storage.base import StorageState
 from cache.errors import (
     CorruptStorageError,
-    StorageFailedError,
+    StorageError,
     StorageFullError,
-    StorageInUseError,
 )
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.world import World, run_simulation
@@ -132,10 +131,10 @@ def test_a_failed_sync_stops_the_store_for_all_who_wait() -> None:
         disk.faults.eio = 1.0
         futures = [storage.commit(append(index, index)) for index in (2, 3)]
         for future in futures:
-            with pytest.raises(StorageFailedError, match="input/output error"):
+            with pytest.raises(StorageError, match="input/output error"):
                 await future
         assert StorageState.STOPPED is storage.state
-        with pytest.raises(StorageFailedError, match="has stopped"):
+        with pytest.raises(StorageError, match="has stopped"):
             storage.commit(append(4, 4))
         disk.faults.eio = 0.0
         await storage.open()
@@ -197,7 +196,7 @@ def test_two_processes_cannot_have_it_open() -> None:
 
     async def scenario(disk: SimDisk) -> None:
         await opened(disk)
-        with pytest.raises(StorageInUseError):
+        with pytest.raises(StorageError, match="is open in"):
             await opened(disk)
         disk.crash(power_loss=False)
         await opened(disk)

@@ -23,9 +23,7 @@ from cache.cluster.storage.base import StorageState
 from cache.errors import (
     CorruptStorageError,
     StorageError,
-    StorageFailedError,
     StorageFullError,
-    StorageInUseError,
     StorageMismatchError,
 )
 from tests.unit.cluster.storage.support import IDENTITY, append, entries, swap
@@ -119,7 +117,7 @@ async def test_a_second_store_is_refused_until_the_first_is_closed(tmp_path: Pat
     first, second = SqliteStorage(tmp_path, IDENTITY), SqliteStorage(tmp_path, IDENTITY)
     await first.open()
 
-    with pytest.raises(StorageInUseError, match=f"is open in process {os.getpid()}"):
+    with pytest.raises(StorageError, match=f"is open in process {os.getpid()}"):
         await second.open()
 
     await first.close()
@@ -149,7 +147,7 @@ async def test_a_killed_process_lets_go_of_its_lock(tmp_path: Path) -> None:
         assert process.stdout is not None
         process.stdout.readline()
 
-        with pytest.raises(StorageInUseError, match=f"is open in process {process.pid}"):
+        with pytest.raises(StorageError, match=f"is open in process {process.pid}"):
             await storage.open()
         process.kill()
 
@@ -259,7 +257,7 @@ def test_an_error_of_the_device_stops_the_store(tmp_path: Path) -> None:
 
     kind, state, more, problems, wrote = run(program, tmp_path)
 
-    assert ("StorageFailedError", "stopped", 0, [], True) == (kind, state, more, problems, wrote)
+    assert ("StorageError", "stopped", 0, [], True) == (kind, state, more, problems, wrote)
 
 
 async def test_a_record_in_anothers_place_is_found(tmp_path: Path) -> None:
@@ -462,7 +460,7 @@ async def test_the_name_of_a_new_folder_is_synced(
 
 
 @pytest.mark.parametrize(
-    ("code", "kind"), [(errno.EIO, StorageFailedError), (errno.ENOSPC, StorageFullError)]
+    ("code", "kind"), [(errno.EIO, StorageError), (errno.ENOSPC, StorageFullError)]
 )
 async def test_a_commit_whose_mark_cannot_be_written_is_not_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, kind: type[StorageError]
@@ -593,7 +591,7 @@ asyncio.run(main())
 
 def test_a_forked_child_is_refused_and_does_not_disturb_its_parent(tmp_path: Path) -> None:
     """Neither the lock nor the connection of the parent ends with the child."""
-    expected = ["ForkedProcessError", 0, ["1", "3"], "StorageInUseError", []]
+    expected = ["ForkedProcessError", 0, ["1", "3"], "StorageError", []]
 
     assert expected == run(FORK, tmp_path)
 

@@ -7,7 +7,7 @@ import pytest
 from cache.cluster.config import ClusterConfig
 from cache.cluster.node import Node
 from cache.cluster.storage import Identity, Put, Storage
-from cache.errors import StorageInUseError, StorageMismatchError
+from cache.errors import StorageError, StorageMismatchError
 from cache.testing.sim.disk import SimStorage
 from cache.testing.sim.world import SimProcess, World, run_simulation
 
@@ -27,7 +27,7 @@ def test_a_path_of_a_host_is_one_disk() -> None:
         a, b = world.process("a"), world.process("b")
         first = await opened(a, "/data")
         assert isinstance(first, SimStorage)
-        with pytest.raises(StorageInUseError):
+        with pytest.raises(StorageError, match="is open in"):
             await opened(a, "/data")
         elsewhere = [await opened(a, "/other"), await opened(b, "/data")]
 
