@@ -84,5 +84,6 @@ nav:
       - internals/campaigns.md
       - internals/mutations.md
       - internals/compatibility.md
+      - internals/glossary.md
       - internals/dependencies.md
       - benchmarks/README.md

@@ -225,3 +225,12 @@ def test_links_lead_to_files_and_headings(page: str) -> None:
         if "://" not in link:
             assert target.exists(), link
             assert not anchor or anchor in anchors_of(target), link
+
+
+def test_the_architecture_names_files_and_classes_that_exist() -> None:
+    text = (ROOT / "ARCHITECTURE.md").read_text()
+    sources = {str(path): path.read_text() for path in (ROOT / "cache").rglob("*.py")}
+
+    for name, file in re.findall(r"(?:`(\w+)[\w.]*`\s\()?`([\w/]+\.py)`", text):
+        found = [source for path, source in sources.items() if path.endswith(f"/{file}")]
+        assert any(not name or re.search(rf"\b{name}\b", one) for one in found), (name, file)
