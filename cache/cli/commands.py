@@ -15,7 +15,7 @@ from cache.cli.joins import approve, pending, reject
 from cache.cli.moving import move
 from cache.cli.observing import events, explain, keys, maps, members, top
 from cache.cli.options import app_options
-from cache.cli.outcome import INTERRUPTED, fail
+from cache.cli.outcome import NOT_FOUND, OK, run, say, say_json, warn
 from cache.cli.raft import raft
 from cache.cli.runs import check, runs
 from cache.cli.schedules import schedules
@@ -48,15 +48,19 @@ def demo(key_count: int, *, as_json: bool) -> None:
 
     Exits with 0 only if every key was present at every check.
     """
-    import asyncio
+    from cache.cli.demo import run_demo
 
-    from cache.cli.demo.run import run_demo
-
-    try:
-        code = asyncio.run(run_demo(key_count=key_count, as_json=as_json))
-    except KeyboardInterrupt:
-        fail("interrupted; all processes of the demo were stopped", INTERRUPTED)
-    raise SystemExit(code)
+    failures = run(run_demo(key_count, warn if as_json else say))
+    verdict = f"PROVED: none of {key_count:,} keys was lost"
+    if failures:
+        verdict = f"FAILED: {'; '.join(failures[:5])}"
+    if as_json:
+        say_json(
+            {"proved": not failures, "verdict": verdict, "keys": key_count, "failures": failures}
+        )
+    else:
+        say(*verdict.split("\n"))
+    raise SystemExit(NOT_FOUND if failures else OK)
 
 
 runs.add_command(move)

@@ -196,7 +196,6 @@ HEAVY_LIBRARIES: Final = (
     "prometheus_client",
     "psycopg",
     "redis",
-    "rich",
     "uvloop",
 )
 """Not loaded by the names of `cache.cluster`: an application pays for them when it uses them."""

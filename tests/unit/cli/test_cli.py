@@ -188,7 +188,7 @@ def test_help_loads_nothing_heavy() -> None:
     program = (
         "import sys\nfrom cache.cli.commands import cli\n"
         "try: cli(['--help'])\nexcept SystemExit: pass\n"
-        "print([m for m in ('cache.cluster', 'rich', 'msgspec', 'uvloop') if m in sys.modules])"
+        "print([m for m in ('cache.cluster', 'msgspec', 'uvloop') if m in sys.modules])"
     )
 
     done = subprocess.run(
@@ -227,7 +227,7 @@ async def test_a_short_command_loads_no_member(command: str, unused: str, tmp_pa
         )
 
     assert done.returncode == 0, done.stderr
-    assert not {unused, "cache.cluster.node", "aiohttp", "rich"} & set(done.stderr.split())
+    assert not {unused, "cache.cluster.node", "aiohttp"} & set(done.stderr.split())
 
 
 # -- exit codes ----------------------------------------------------------------------------------
@@ -700,5 +700,5 @@ def test_no_command_prints_past_the_escaping() -> None:
 def test_the_command_needs_no_extra_and_the_old_one_is_still_accepted() -> None:
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
 
-    assert {"click", "rich"} <= {re.split("[<>=]", one)[0] for one in project["dependencies"]}
+    assert "click" in {re.split("[<>=]", one)[0] for one in project["dependencies"]}
     assert [] == project["optional-dependencies"]["cli"]

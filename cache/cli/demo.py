@@ -1,0 +1,149 @@
+"""`cache demo`: real processes form a cluster, lose one, take in another and drain one.
+
+After each step, it reads every key through every member, and counts the replicas.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import sysconfig
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import cycle, islice
+from pathlib import Path
+from typing import Final
+
+from cache.cli.tables import count, table
+from cache.cluster.config import ClusterConfig
+from cache.errors import CacheError, ConfigError
+from cache.testing import MemberHandle, TestCluster
+from cache.testing.worlds.processes import ProcessesWorld
+
+REPLICAS: Final = 2
+MAP: Final = "lines"
+BATCH: Final = 500
+
+
+async def run_demo(key_count: int, tell: Callable[[str], None]) -> list[str]:
+    """Run every step, and `tell` what happens. Return the promises that were broken."""
+    lines = dict(islice(_lines(), key_count))
+    if len(lines) < key_count:
+        raise ConfigError(f"--keys {key_count}: Python's library has only {len(lines)} lines here")
+    config = ClusterConfig.local(replica_count=REPLICAS, secret=secrets.token_hex(16))
+    async with TestCluster(0, world=ProcessesWorld(), config=config) as cluster:
+        demo = Demo(cluster, lines, tell)
+        try:
+            for step in (demo.form, demo.crash, demo.join, demo.drain):
+                await step()
+                await demo.check()
+        except (CacheError, AssertionError) as error:  # The latter ends a wait of `TestCluster`.
+            demo.failures.append(str(error))
+    return demo.failures
+
+
+@dataclass
+class Demo:
+    """The steps, in their order."""
+
+    cluster: TestCluster
+    lines: dict[str, str]
+    tell: Callable[[str], None]
+    failures: list[str] = field(default_factory=list)
+
+    async def form(self) -> None:
+        """Start three processes, and write through each of them in turn."""
+        self.tell(f"1. Three processes form a cluster, and store {len(self.lines):,} lines of text")
+        began = time.monotonic()
+        for _ in range(3):
+            await self.cluster.add_member()
+        await self._settle("they agree on the owners", began)
+        began = time.monotonic()
+        for batch, member in zip(self._batches(), cycle(self.cluster.members)):
+            await member.map(MAP).set_many(batch)
+        self.tell(f"   {REPLICAS} replicas have each key after {time.monotonic() - began:.2f} s")
+
+    async def crash(self) -> None:
+        """Kill a process, and keep reading until the others have restored the replicas."""
+        victim = self.cluster.members[-1]
+        self.tell(f"2. SIGKILL for {victim.name}")
+        began, waits, failed = time.monotonic(), [], 0
+        await self.cluster.kill(victim.index)
+        repair = asyncio.ensure_future(self._settle("the others have made new replicas", began))
+        try:
+            for (key, line), member in zip(cycle(self.lines.items()), cycle(self.cluster.members)):
+                asked = time.monotonic()
+                try:
+                    await self._compare(member, {key: line})
+                except CacheError:
+                    failed += 1
+                waits.append(time.monotonic() - asked)
+                if repair.done():
+                    break
+            await repair
+        finally:
+            repair.cancel()
+        self.tell(f"   {len(waits):,} reads meanwhile: {failed} failed, slowest {max(waits):.2f} s")
+
+    async def join(self) -> None:
+        """Start another process."""
+        self.tell("3. A fourth process joins")
+        began = time.monotonic()
+        joiner = await self.cluster.add_member()
+        await self._settle(f"{joiner.name} has its share", began)
+
+    async def drain(self) -> None:
+        """Let the oldest member leave, which coordinates the others."""
+        leaver = self.cluster.members[0]
+        self.tell(f"4. {leaver.name}, the coordinator, leaves gracefully")
+        began = time.monotonic()
+        receipt = await self.cluster.remove_member(leaver.index)
+        if not receipt["complete"]:
+            self.failures.append(f"the drain of {leaver.name} is not complete")
+        await self._settle(f"it has handed over {receipt['keys']:,} keys", began)
+
+    async def check(self) -> None:
+        """Compare every value through every member, count the replicas, and show the members."""
+        rows, wrong = [], 0
+        for member in self.cluster.members:
+            wrong += sum([await self._compare(member, batch) for batch in self._batches()])
+            status = await member.inspect("status")
+            figures = (count(status[name]) for name in ("owned", "backups", "entries"))
+            rows.append((member.name, member.address, *figures))
+        for row in table(
+            ("member", "address", "owns", "backs up", "entries"), rows, right=(2, 3, 4)
+        ):
+            self.tell(f"     {row}")
+        copies = (await self.cluster.key_copies(MAP)).values()
+        exact = sum(len(holders) == REPLICAS for holders in copies)
+        self.tell(
+            f"   {wrong} values are missing or wrong; {exact:,} keys are on exactly {REPLICAS} members"
+        )
+        if not exact == len(copies) == len(self.lines):
+            self.failures.append(f"{exact:,} of {len(self.lines):,} keys have {REPLICAS} replicas")
+
+    async def _settle(self, outcome: str, began: float) -> None:
+        await self.cluster.wait_for_convergence()
+        self.tell(f"   {outcome} after {time.monotonic() - began:.2f} s")
+
+    async def _compare(self, member: MemberHandle, expected: dict[str, str]) -> int:
+        found = await member.map(MAP).get_many(expected)
+        wrong = [key for key, line in expected.items() if found.get(key) != line]
+        if wrong:
+            self.failures.append(f"{member.name} has lost {len(wrong):,} keys, such as {wrong[0]}")
+        return len(wrong)
+
+    def _batches(self) -> Iterator[dict[str, str]]:
+        items = iter(self.lines.items())
+        while batch := dict(islice(items, BATCH)):
+            yield batch
+
+
+def _lines() -> Iterator[tuple[str, str]]:
+    """Yield the lines of Python's own library, which every machine has, by `module.py:number`."""
+    root = Path(sysconfig.get_path("stdlib"))
+    for path in [*sorted(root.glob("*.py")), *sorted(root.glob("*/*.py"))]:
+        for number, line in enumerate(path.read_text("utf-8", "replace").splitlines(), start=1):
+            if line.strip():
+                yield f"{path.relative_to(root)}:{number}", line

@@ -1,1 +1,0 @@
-"""`cache demo`: real processes, real input, a real crash, and a proof at the end."""
