@@ -5,7 +5,6 @@ After each step, it reads every key through every member, and counts the replica
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import sysconfig
 import time
@@ -18,6 +17,7 @@ from typing import Final
 from cache.cli.tables import count, table
 from cache.cluster.config import ClusterConfig
 from cache.errors import CacheError, ConfigError
+from cache.runtime.scope import Scope
 from cache.testing import MemberHandle, TestCluster
 from cache.testing.worlds.processes import ProcessesWorld
 
@@ -68,10 +68,11 @@ class Demo:
         """Kill a process, and keep reading until the others have restored the replicas."""
         victim = self.cluster.members[-1]
         self.tell(f"2. SIGKILL for {victim.name}")
-        began, waits, failed = time.monotonic(), [], 0
+        began, waits, failed = time.monotonic(), list[float](), 0
         await self.cluster.kill(victim.index)
-        repair = asyncio.ensure_future(self._settle("the others have made new replicas", began))
-        try:
+
+        async def keep_reading() -> None:
+            nonlocal failed
             for (key, line), member in zip(cycle(self.lines.items()), cycle(self.cluster.members)):
                 asked = time.monotonic()
                 try:
@@ -79,12 +80,15 @@ class Demo:
                 except CacheError:
                     failed += 1
                 waits.append(time.monotonic() - asked)
-                if repair.done():
-                    break
-            await repair
+
+        scope = Scope("demo")
+        scope.spawn(keep_reading(), name="reader")
+        try:
+            await self._settle("the others have made new replicas", began)
         finally:
-            repair.cancel()
-        self.tell(f"   {len(waits):,} reads meanwhile: {failed} failed, slowest {max(waits):.2f} s")
+            await scope.close()
+        slowest = max(waits, default=0.0)
+        self.tell(f"   {len(waits):,} reads meanwhile: {failed} failed, slowest {slowest:.2f} s")
 
     async def join(self) -> None:
         """Start another process."""
