@@ -12,7 +12,6 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from random import Random
-from typing import Protocol
 
 from xxhash import xxh3_64
 
@@ -25,14 +24,33 @@ class SimulationTimeout(AssertionError):  # noqa: N818  (named for what happened
     """Virtual time passed the limit of the run."""
 
 
-class Runnable(Protocol):
-    """A piece of work; asyncio's `Handle` is one."""
+class Work:
+    """A call that the kernel makes on a lane, unless it is cancelled first."""
 
-    def _run(self) -> None: ...
+    __slots__ = ("action",)
+
+    def __init__(self, action: Callable[..., object]) -> None:
+        self.action: Callable[..., object] | None = action
+
+    def cancel(self) -> None:
+        """Keep the call from being made."""
+        self.action = None
 
     def cancelled(self) -> bool:
         """Return whether the work was cancelled."""
-        ...
+        return self.action is None
+
+    def run(self) -> None:
+        """Make the call."""
+        if self.action is not None:
+            self.action()
+
+    def label(self) -> str:
+        """Return the name of the call in the trace. A step of a task has that of its coroutine."""
+        coroutine = getattr(getattr(self.action, "__self__", None), "get_coro", None)
+        if coroutine is not None:
+            return getattr(coroutine(), "__qualname__", "task")
+        return getattr(self.action, "__qualname__", type(self.action).__name__)
 
 
 class Lane:
@@ -54,7 +72,7 @@ class Lane:
         self._kernel = kernel
         self.name = name
         self.on_enter = on_enter
-        self.ready: deque[Runnable] = deque()
+        self.ready: deque[Work] = deque()
         self.paused = False
         self.dead = False
         self.slowness = 0.0
@@ -64,7 +82,7 @@ class Lane:
         self.is_queued = False
         """Whether the kernel has this lane in its list."""
 
-    def add(self, work: Runnable) -> None:
+    def add(self, work: Work) -> None:
         """Queue work to run now."""
         if not self.dead:
             self.ready.append(work)
@@ -86,20 +104,18 @@ class Kernel:
         self.now = 0.0
         """Seconds since the start of the world."""
         self.lanes: list[Lane] = []
-        self._timers: list[tuple[float, int, Lane, Runnable]] = []
+        self._timers: list[tuple[float, int, Lane, Work | None]] = []
         self._sequence = 0
         self._entered: Lane | None = None
         self._random_bits = self.random("schedule").getrandbits
         self._trace = xxh3_64()
-        self.is_traced = True
-        """Whether steps enter the trace hash. Without that, the hash covers only the instants."""
 
     def random(self, name: str) -> Random:
         """Return an independent random generator for `name`, derived from the seed."""
         return Random(f"{self.seed}/{name}")  # Text seeds use SHA-512, so they are reproducible.
 
-    def at(self, when: float, lane: Lane, work: Runnable) -> None:
-        """Run `work` on `lane` at an instant of virtual time."""
+    def at(self, when: float, lane: Lane, work: Work | None) -> None:
+        """Run `work` on `lane` at an instant of virtual time. None ends the rest of a slow lane."""
         self._sequence += 1
         when = when if when > self.now else self.now
         heapq.heappush(self._timers, (when, self._sequence, lane, work))
@@ -128,7 +144,10 @@ class Kernel:
         self._trace.update(struct.pack("d", self.now))
         while timers and timers[0][0] <= self.now:
             _, _, lane, work = heapq.heappop(timers)
-            if not (lane.dead or work.cancelled()):
+            if work is None:
+                lane.resting = False
+                lane.offer()
+            elif not (lane.dead or work.cancelled()):
                 lane.add(work)
 
     def _step(self) -> None:
@@ -147,17 +166,16 @@ class Kernel:
         if work.cancelled():
             lane.offer()
             return
-        if self.is_traced:
-            self._trace.update(f"{lane.name} {_label(work)}".encode())
+        self._trace.update(f"{lane.name} {work.label()}".encode())
         if lane is not self._entered:
             self._entered = lane
             lane.on_enter()
-        work._run()
+        work.run()
         # Tracebacks of tasks keep this frame, which would keep the task: its exception would go unreported.
         del work
         if lane.slowness > 0:
             lane.resting = True
-            self.at(self.now + lane.slowness, lane, _Offer(lane))
+            self.at(self.now + lane.slowness, lane, None)
         elif lane.ready and not lane.is_queued:
             lane.offer()
 
@@ -170,28 +188,3 @@ class Kernel:
     def trace_hash(self) -> str:
         """Return the hash over every step so far: time, process and what ran."""
         return self._trace.hexdigest()
-
-
-class _Offer:
-    """A timer that wakes a slow lane without counting as work."""
-
-    __slots__ = ("_lane",)
-
-    def __init__(self, lane: Lane) -> None:
-        self._lane = lane
-
-    def cancelled(self) -> bool:
-        self._lane.resting = False
-        self._lane.offer()
-        return True
-
-    def _run(self) -> None: ...
-
-
-def _label(work: object) -> str:
-    callback = getattr(work, "_callback", None)
-    owner = getattr(callback, "__self__", None)
-    coroutine = getattr(owner, "get_coro", None)
-    if coroutine is not None:
-        return getattr(coroutine(), "__qualname__", "task")
-    return getattr(callback, "__qualname__", type(callback).__name__)

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
-from asyncio import events
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, TypeVar
 
-from cache.testing.sim.kernel import Kernel, Lane
+from cache.testing.sim.kernel import Kernel, Lane, Work
 
 T = TypeVar("T")
 
@@ -40,6 +39,46 @@ class SimTask(asyncio.Task[T]):
         return self._number
 
 
+class SimHandle(Work):
+    """A callback of a loop. It has the public methods of `asyncio.TimerHandle`."""
+
+    __slots__ = ("_args", "_context", "_loop", "_when")
+
+    def __init__(
+        self,
+        loop: SimLoop,
+        callback: Callable[..., object],
+        args: tuple[object, ...],
+        context: contextvars.Context | None,
+        when: float = 0.0,
+    ) -> None:
+        self.action = callback
+        self._loop = loop
+        self._args = args
+        self._context = contextvars.copy_context() if context is None else context
+        self._when = when
+
+    def when(self) -> float:
+        """Return the instant of a timer, by the clock of its loop."""
+        return self._when
+
+    def cancel(self) -> None:
+        """Keep the callback from running, and release it and its arguments."""
+        self.action, self._args = None, ()
+
+    def run(self) -> None:
+        """Run the callback in its context, and report its exception to the loop."""
+        try:
+            if self.action is not None:
+                self._context.run(self.action, *self._args)
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as error:  # noqa: BLE001  # As asyncio's loops do.
+            message = f"Exception in callback {self.label()}"
+            self._loop.call_exception_handler({"message": message, "exception": error})
+        del self  # The traceback of a task keeps this frame; see `Kernel._step`.
+
+
 class Oscillator:
     """The monotonic clock that the processes of one host share."""
 
@@ -55,7 +94,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def __init__(self, kernel: Kernel, name: str, oscillator: Oscillator | None = None) -> None:
         self.kernel = kernel
-        self.lane = Lane(kernel, name, partial(events._set_running_loop, self))
+        self.lane = Lane(kernel, name, partial(asyncio._set_running_loop, self))
         self.name = name
         self.errors: list[dict[str, Any]] = []  # Any: asyncio's exception context
         self.tasks: dict[SimTask[Any], None] = {}  # Any: results are not used here
@@ -86,54 +125,51 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     # -- callbacks ---------------------------------------------------------------------------
 
-    def call_soon(  # type: ignore[override]  # typeshed binds *args to the callback
+    def call_soon(  # type: ignore[override]  # The handle is our own.
         self,
         callback: Callable[..., object],
         *args: Any,  # Any: as asyncio has it
         context: contextvars.Context | None = None,
-    ) -> asyncio.Handle:
+    ) -> SimHandle:
         """Run a callback after those queued before."""
-        handle = asyncio.Handle(callback, args, self, context)
+        handle = SimHandle(self, callback, args, context)
         self.lane.add(handle)
         return handle
 
-    def call_soon_threadsafe(  # type: ignore[override]  # typeshed binds *args to the callback
+    def call_soon_threadsafe(  # type: ignore[override]  # The handle is our own.
         self,
         callback: Callable[..., object],
         *args: Any,  # Any: as asyncio has it
         context: contextvars.Context | None = None,
-    ) -> asyncio.Handle:
+    ) -> SimHandle:
         """Same as `call_soon`: there are no threads here."""
         return self.call_soon(callback, *args, context=context)
 
-    def call_later(  # type: ignore[override]  # typeshed binds *args to the callback
+    def call_later(  # type: ignore[override]  # The handle is our own.
         self,
         delay: float,
         callback: Callable[..., object],
         *args: Any,  # Any: as asyncio has it
         context: contextvars.Context | None = None,
-    ) -> asyncio.TimerHandle:
+    ) -> SimHandle:
         """Run a callback after `delay` seconds of this process's clock."""
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
-    def call_at(  # type: ignore[override]  # typeshed binds *args to the callback
+    def call_at(  # type: ignore[override]  # The handle is our own.
         self,
         when: float,
         callback: Callable[..., object],
         *args: Any,  # Any: as asyncio has it
         context: contextvars.Context | None = None,
-    ) -> asyncio.TimerHandle:
+    ) -> SimHandle:
         """Run a callback at an instant of this process's clock."""
-        handle = asyncio.TimerHandle(when, callback, args, self, context)
+        handle = SimHandle(self, callback, args, context, when)
         delay = (when - self.time()) / (1 + self.oscillator.drift)
         now = self.kernel.now
         # A tiny delay must not round to zero, or code that waits again for the remainder would stop the time.
         due_at = math.nextafter(now, math.inf) if delay > 0 and now + delay == now else now + delay
         self.kernel.at(due_at, self.lane, handle)
         return handle
-
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Cancelled timers are skipped when they are due."""
 
     # -- futures and tasks -------------------------------------------------------------------
 

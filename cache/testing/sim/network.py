@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.transport.base import PacketHandler, ProtocolFactory
-from cache.testing.sim.kernel import Kernel, Lane
+from cache.testing.sim.kernel import Kernel, Lane, Work
 from cache.testing.sim.loop import SimLoop
 
 PACKET_BYTES_MAX: Final = 65_507
@@ -173,25 +173,8 @@ class SimNetwork:
         if len(lane.ready) > BACKLOG_MAX:
             self.count("overflow")
             return
-        call = Delivery(lambda: transport.receive_packet(source, payload))
+        call = Work(lambda: transport.receive_packet(source, payload))
         self.kernel.at(self.kernel.now + delay, lane, call)
-
-
-class Delivery:
-    """A network event that the kernel runs on a lane."""
-
-    __slots__ = ("_action", "_callback")
-
-    def __init__(self, action: Callable[[], None]) -> None:
-        self._action = action
-        self._callback = action
-
-    def cancelled(self) -> bool:
-        """Return False, because data in flight cannot be recalled."""
-        return False
-
-    def _run(self) -> None:
-        self._action()
 
 
 class SimStream(asyncio.Transport):
@@ -319,11 +302,6 @@ class SimStream(asyncio.Transport):
         assert isinstance(protocol, asyncio.Protocol), "streams carry bytes"
         self._protocol = protocol
 
-    def get_protocol(self) -> asyncio.BaseProtocol:
-        """Return the protocol."""
-        assert self._protocol is not None, "attached at the start"
-        return self._protocol
-
     # -- the wire ----------------------------------------------------------------------------
 
     def _pump(self) -> None:
@@ -334,13 +312,13 @@ class SimStream(asyncio.Transport):
             if network.blocked(here, there):
                 self._waiting = True
                 delay, self._retry = self._retry, min(2 * self._retry, RETRANSMIT_MAX)
-                kernel.at(kernel.now + delay, self._loop_lane(), Delivery(self._pump_again))
+                kernel.at(kernel.now + delay, self._loop_lane(), Work(self._pump_again))
                 return
             self._retry = RETRANSMIT_FIRST
             segment = self._outbox.popleft()
             self._put_on_the_way(segment, here, there)
         if self._write_paused and self._outbox_bytes <= self._low:
-            kernel.at(kernel.now, self._loop.lane, Delivery(self._resume_writing))
+            kernel.at(kernel.now, self._loop.lane, Work(self._resume_writing))
 
     def _resume_writing(self) -> None:
         """Notify the protocol on its own loop. `_pump` runs outside it, even while the process is paused."""
@@ -367,7 +345,7 @@ class SimStream(asyncio.Transport):
         self._arrives_at = max(self._arrives_at, begins_at + delay)
         peer = self.peer
         assert peer is not None, "both ends are made together"
-        kernel.at(self._arrives_at, peer.lane(), Delivery(lambda: peer.arrive(segment)))
+        kernel.at(self._arrives_at, peer.lane(), Work(lambda: peer.arrive(segment)))
 
     def lane(self) -> Lane:
         """Return the lane on which this end's data arrives."""
@@ -411,7 +389,7 @@ class SimStream(asyncio.Transport):
         self._unread_bytes -= size
         if self._outbox and not self._waiting:
             kernel = self._network.kernel
-            kernel.at(kernel.now, self._network.kernel_lane, Delivery(self._pump))
+            kernel.at(kernel.now, self._network.kernel_lane, Work(self._pump))
 
     def _lose(self, error: Exception | None) -> None:
         if not self._lost:
@@ -489,7 +467,7 @@ class SimTransport:
         on_stream = self._on_stream
         assert on_stream is not None, "only a listening transport is connected to"
         kernel = self._network.kernel
-        kernel.at(kernel.now, self.loop.lane, Delivery(lambda: stream.attach(on_stream())))
+        kernel.at(kernel.now, self.loop.lane, Work(lambda: stream.attach(on_stream())))
 
     async def close(self) -> None:
         """Stop listening and abort every stream."""

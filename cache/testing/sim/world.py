@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from asyncio import events
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from random import Random
@@ -74,8 +73,6 @@ class SimProcess:
         world.oscillators[host] = self.loop.oscillator
         self.clock = SimClock(world.kernel, self.loop)
         self._transports: list[SimTransport] = []
-        self.on_kill: list[Callable[[], None]] = []
-        """Releases of real resources, such as file locks, which end with a real process."""
         self._waiting: dict[asyncio.Future[Any], None] = {}  # Any: results of `run`
 
     def __repr__(self) -> str:
@@ -167,8 +164,6 @@ class SimProcess:
             streams.pop(stream)
             stream.die()
         self.loop.bury()
-        for release in self.on_kill:
-            release()
         for outcome in list(self._waiting):
             if not outcome.done():
                 outcome.set_exception(ProcessKilledError(f"{self.name} was killed"))
@@ -259,10 +254,9 @@ class World:
         for process in self._processes:
             process.loop.bury()
         # No loop: the clean-up of one coroutine would start others, which nobody would run or close.
-        events._set_running_loop(None)
+        swap_running(None)
         for process in self._processes:
             for task in list(process.loop.tasks):
-                task._log_destroy_pending = False  # type: ignore[attr-defined]
                 with suppress(BaseException):
                     _close(task.get_coro())
 

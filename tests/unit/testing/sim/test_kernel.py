@@ -2,25 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 
-from cache.testing.sim.kernel import Kernel, Lane, SimulationDeadlock, SimulationTimeout
-
-
-class Work:
-    """A piece of work that calls a function."""
-
-    def __init__(self, action: Callable[[], object]) -> None:
-        self._callback = action
-        self.is_cancelled = False
-
-    def cancelled(self) -> bool:
-        return self.is_cancelled
-
-    def _run(self) -> None:
-        self._callback()
+from cache.testing.sim.kernel import Kernel, Lane, SimulationDeadlock, SimulationTimeout, Work
 
 
 def lane_of(kernel: Kernel, name: str = "a") -> Lane:
@@ -133,7 +117,8 @@ def test_cancelled_work_does_not_run() -> None:
     timer, ready = note(log, "timer"), note(log, "ready")
     kernel.at(1, lane, timer)
     lane.add(ready)
-    timer.is_cancelled = ready.is_cancelled = True
+    timer.cancel()
+    ready.cancel()
 
     run_for(kernel, 2)
 

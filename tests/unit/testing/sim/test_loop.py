@@ -64,7 +64,7 @@ def test_sleeping_zero_seconds_lets_no_time_pass() -> None:
 
 
 def test_a_cancelled_timer_does_not_fire() -> None:
-    """`TimerHandle.cancel` holds although the timer stays in the queue."""
+    """`SimHandle.cancel` holds although the timer stays in the queue."""
 
     async def scenario(world: World) -> list[str]:
         log: list[str] = []
