@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import sys
 from typing import Any
@@ -46,8 +47,6 @@ def get(key: str, map_name: str | None, *, as_json: bool, target: Target) -> Non
 
 
 def _for_json(value: object) -> object:
-    import base64
-
     match value:
         case None | str() | int() | float():
             return value

@@ -15,6 +15,7 @@ import click
 
 from cache.cli.logs import TextFormatter
 from cache.cli.tables import printable
+from cache.errors import CacheError, CodecError, ConfigError, IndeterminateError, JoinRefusedError
 
 OK: Final = 0
 NOT_FOUND: Final = 1
@@ -55,8 +56,6 @@ def fail(message: str, code: int) -> NoReturn:
 
 def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
     """Run a command's coroutine; turn errors of the library and of the system into exit codes."""
-    from cache.errors import CacheError
-
     # The library's log would only repeat the error message.
     logging.getLogger("cache").addHandler(logging.NullHandler())
     # A wait for approval takes minutes, and only the log explains it.
@@ -78,8 +77,6 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
 
 def exit_code(error: Exception) -> int:
     """Return the exit code for an error of the library or of the system."""
-    from cache.errors import CodecError, ConfigError, IndeterminateError, JoinRefusedError
-
     match error:
         case ConfigError() | CodecError():
             return USAGE

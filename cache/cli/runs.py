@@ -17,8 +17,8 @@ import click
 from cache.cli.options import json_option, siblings_url
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run, say, say_json, warn
 from cache.cli.tables import duration, local_time, table
-from cache.errors import ConfigError
-from cache.values.durations import BLANKS
+from cache.errors import ConfigError, UnknownRunError
+from cache.values.durations import BLANKS, parse_ttl
 
 if TYPE_CHECKING:
     from cache.durable import App, RunStatus, StepStatus
@@ -118,8 +118,6 @@ app_option = click.option(
 
 def _instant(_: object, __: object, text: str | None) -> float | None:
     """Return the Unix seconds of a date, or of a duration before now."""
-    from cache.values.durations import parse_ttl
-
     if text is None:
         return None
     with suppress(ValueError, OverflowError):
@@ -215,7 +213,6 @@ def list_(*, limit: int, as_json: bool, app: App, **given: Any) -> None:
 @app_option
 def show(run_id: str, *, as_json: bool, app: App) -> None:
     """Show one run, with its steps as a timeline."""
-    from cache.durable import UnknownRunError
 
     async def read() -> tuple[RunStatus, list[StepStatus]] | None:
         with suppress(UnknownRunError):
@@ -344,7 +341,6 @@ def _change_selected(
 
 def _change_each(app: App, run_ids: Sequence[str], change: Change, *arguments: object) -> None:
     """Exit with 1 if a run is unknown, or was not changed."""
-    from cache.durable import UnknownRunError
 
     async def change_all() -> int:
         count = 0

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import glob
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl, quote, urlencode
 
 import click
 
 from cache.cli.logs import start_log
-from cache.cli.options import DEFAULT_AT, tls_options, typed
+from cache.cli.options import DEFAULT_AT, tls_options, ttl_value, typed
 from cache.cli.outcome import INTERRUPTED, exit_code, fail
+from cache.errors import CacheError, ConfigError
 from cache.runtime.logs import GuardedLogger
 from cache.values.options import ADDRESS, split_url
 
@@ -28,8 +32,6 @@ TLS_PARAMETERS: Final = {"tls.certificate": "tls_cert", "tls.key": "tls_key", "t
 
 def _map_ttls(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     """Parse NAME=TTL options into the results of `ttl_value`, by map name."""
-    from cache.cli.options import ttl_value
-
     ttls: dict[str, Any] = {}
     for text in texts:
         name, separator, ttl = text.partition("=")
@@ -233,7 +235,6 @@ def node(
     A second signal stops the process at once (130). A signal that interrupts the start also gives 130.
     """
     from cache.cli.process import NodeProcess
-    from cache.errors import CacheError
 
     logs_json = log_format == "json"
     start_log(log_level, as_json=logs_json)
@@ -259,14 +260,9 @@ def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> Clu
 
     The command line overrides the URL, and the URL overrides variables such as CACHE_SECRET.
     """
-    import glob
-    from dataclasses import replace
-    from urllib.parse import parse_qsl, quote, urlencode
-
     from cache.cluster.config import MapPolicy
     from cache.cluster.config.checks import check_address
     from cache.cluster.urls import read_url
-    from cache.errors import ConfigError
 
     parts = split_url(url)
     if parts.scheme != "cluster":

@@ -185,9 +185,9 @@ class HostNode(NodeFacade["HostLog"]):
         Raises:
             ConfigError: only a cluster has that report.
         """
-        from cache.cluster.monitoring.host_reports import report
+        from cache.cluster.monitoring.host_reports import Reports
 
-        return report(self._host, what)
+        return Reports(self._host).report(what)
 
 
 def _no_admission() -> NoReturn:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
@@ -152,21 +151,6 @@ class ClusterClient:
     def _require_open(self) -> None:
         if self.backend.is_closed:
             raise ClosedError(f"{self!r}; create a new one")
-
-
-@asynccontextmanager
-async def member_at(
-    address: str,
-    *,
-    timeout: float = CALL_TIMEOUT,
-    **settings: Any,  # Any: see `ClusterClient`
-) -> AsyncIterator[RemoteMember]:
-    """Yield one member, through a client that contacts no other."""
-    client = ClusterClient([address], **settings)
-    try:
-        yield client.member(address, timeout=timeout)
-    finally:
-        await client.close()
 
 
 def client_config(seeds: Sequence[str], settings: Mapping[str, Any]) -> ClusterConfig:

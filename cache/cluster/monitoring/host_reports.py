@@ -45,11 +45,6 @@ def observer_of(host: Host) -> Observer:
     return Observer(query, lambda: [STORE])
 
 
-def report(host: Host, what: str) -> Any:  # Any: MessagePack values
-    """Return one report of a host; see `Reports.report`."""
-    return Reports(host).report(what)
-
-
 @singleton
 def _meters() -> WeakKeyDictionary[Host, Meter]:
     return WeakKeyDictionary()

@@ -13,7 +13,6 @@ import msgspec
 import pytest
 
 from cache.cluster.calls.messages import FetchRoutes, Raised, Ran, Read, Run
-from cache.cluster.client.client import member_at
 from cache.cluster.client.messages import CallMap
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, parse_address
@@ -45,6 +44,7 @@ from cache.cluster.wire.registry import Request
 from cache.features.entries.operations import Edits, Put
 from cache.store.addresses import locate_in_cluster
 from tests.support.fuzz.mutate import packet_key, packet_mac
+from tests.support.remote import member_at
 from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually
 
 pytestmark = pytest.mark.sockets

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.client.client import ClusterClient, member_at
+from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.messages import MemberRecord
@@ -25,6 +25,7 @@ from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec
 from cache.errors import CacheError, ConfigError, JoinRefusedError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.sockets import SocketsWorld
+from tests.support.remote import member_at
 from tests.unit.cluster.transport.support import eventually
 
 OLD, NEW = "the old secret", "the new secret"

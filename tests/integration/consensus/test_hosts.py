@@ -14,10 +14,10 @@ from unittest import mock
 import pytest
 
 from cache.cluster import ClusterConfig, ConsistentConfig, Node, Siblings
-from cache.cluster.client.client import member_at
 from cache.errors import RejectedError, UnavailableError
 from tests.integration.hosts.members import end_members
 from tests.support.ports import free_port
+from tests.support.remote import member_at
 from tests.support.waiting import eventually
 
 SECRET: Final = "a shared secret"

@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from cache.cluster import Node
-from cache.cluster.client.client import ClusterClient, member_at
+from cache.cluster.client.client import ClusterClient
 from cache.cluster.client.member import RemoteMember, unpack
 from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
 from cache.cluster.config import ClusterConfig
@@ -31,6 +31,7 @@ from cache.errors import (
 from cache.runtime.clock import SystemClock
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
+from tests.support.remote import member_at
 
 SECRET = "a shared secret"
 
