@@ -30,11 +30,8 @@ TAGS_LENGTH_BYTES: Final = 2
 DEPTH_MAX: Final = 100
 """Maximum nesting of lists and maps that is searched to explain an encoding error."""
 
-PACKER_BYTES_MAX: Final = 256 << 10
-"""A packer keeps its buffer, so one that has written more is not used again."""
-
-_packers: Final[list[msgpack.Packer]] = []
-"""Idle packers. Making one takes longer than packing a small value."""
+VIEW_BYTES_MIN: Final = 4096
+"""The size from which a view of a value's bytes costs less than their copy."""
 
 _unpack_plain: Final = Decoder(
     ext_hook=lambda code, data: msgpack.ExtType(code, bytes(data))
@@ -140,19 +137,7 @@ def encode_value(value: object) -> bytes:
     if type(value) is bytes:
         return RAW + value
     try:
-        packer = _packers.pop()
-    except IndexError:
-        packer = msgpack.Packer(strict_types=True)
-    try:
-        packed: bytes = packer.pack(value)
-    except (TypeError, ValueError, OverflowError, BufferError, RecursionError):
-        pass
-    else:
-        if len(packed) <= PACKER_BYTES_MAX:
-            _packers.append(packer)
-        return PACKED + packed
-    try:
-        return EXTENDED + pack(value)
+        return pack(value, PACKED, EXTENDED)
     except (TypeError, ValueError, OverflowError, BufferError, RecursionError) as error:
         raise CodecError(_explain(value, "$", 0) or f"value cannot be stored: {error}") from error
 
@@ -179,7 +164,9 @@ def decode_value(encoded: bytes) -> object:
     """
     try:
         if (tag := encoded[0]) == PACKED_TAG:
-            return _unpack_plain(encoded[1:])
+            return _unpack_plain(
+                (encoded if len(encoded) < VIEW_BYTES_MIN else memoryview(encoded))[1:]
+            )
         if tag == RAW_TAG:
             return encoded[1:]
         if encoded[:1] == EXTENDED:

@@ -38,11 +38,43 @@ CONTAINERS: Final = (tuple, set, frozenset)
 ORDERED: Final = (dt.date, dt.timedelta, UUID)
 """Types that an index sorts by Python's own order."""
 
+PACKER_BYTES_MAX: Final = 256 << 10
+"""A packer keeps its buffer, so one that has written more is not used again."""
 
-def pack(value: object) -> bytes:
-    """Encode a value. Raises `TypeError`, `ValueError` or `RecursionError` if that is impossible."""
-    packed: bytes = msgpack.packb(value, strict_types=True, default=_packable)
-    return packed
+
+class _Packer:
+    """A packer that notes whether it needed this module's types."""
+
+    def __init__(self) -> None:
+        # The hook does not refer to `self`, so that a discarded packer frees its buffer at once.
+        used = self.used = [False]
+
+        def default(value: object) -> object:
+            used[0] = True
+            return _packable(value)
+
+        self.pack = msgpack.Packer(strict_types=True, default=default).pack
+
+
+_packers: Final[list[_Packer]] = []
+"""Idle packers. Making one takes longer than packing a small value."""
+
+
+def pack(value: object, plain: bytes = b"", extended: bytes = b"") -> bytes:
+    """Encode a value, behind the prefix `extended` if it needs this module's types, and else `plain`.
+
+    Raises `TypeError`, `ValueError` or `RecursionError` if that is impossible.
+    """
+    try:
+        packer = _packers.pop()
+    except IndexError:
+        packer = _Packer()
+    packer.used[0] = False
+    packed: bytes = packer.pack(value)
+    prefix = extended if packer.used[0] else plain
+    if len(packed) <= PACKER_BYTES_MAX:
+        _packers.append(packer)
+    return prefix + packed
 
 
 def unpack(packed: bytes) -> Any:
