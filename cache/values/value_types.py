@@ -22,7 +22,7 @@ import msgspec
 from cache.errors import CodecError, ConfigError
 from cache.values.codec import UNDECLARED, decode_value, encode_value
 from cache.values.msgpack_extensions import plain_dict
-from cache.values.sharing import IMMUTABLE, RECORD_MARKS
+from cache.values.sharing import IMMUTABLE, RECORD_MARKS, orm_attributes
 
 # Any: values and annotations of every kind, in this whole module.
 
@@ -179,18 +179,28 @@ def _reject_built_in_bases(part: Any, seen: set[int]) -> None:
 
 def _fields(value: Any) -> dict[str, Any] | None:
     """Return the fields of a dataclass, attrs instance, model or struct, and None for other values."""
-    kind = type(value)
-    if hasattr(kind, "__pydantic_fields_set__"):
-        return {name: getattr(value, name) for name in kind.model_fields} | (
-            value.model_extra or {}
-        )
-    if isinstance(value, msgspec.Struct):
-        return {one.encode_name: getattr(value, one.name) for one in msgspec.structs.fields(value)}
-    if dataclasses.is_dataclass(kind):
-        return {one.name: getattr(value, one.name) for one in dataclasses.fields(value)}
-    if hasattr(kind, "__attrs_attrs__"):
-        return {one.name: getattr(value, one.name) for one in kind.__attrs_attrs__}
-    return None
+    kind: Any = type(value)
+    if (names := _field_names(kind)) is None:
+        return None
+    fields = {stored: getattr(value, name) for stored, name in names}
+    return fields | extra if _is_model(kind) and (extra := value.model_extra) else fields
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_model(kind: type) -> bool:
+    return hasattr(kind, "__pydantic_fields_set__")
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_names(kind: Any) -> list[tuple[str, str]] | None:
+    """Return the stored name and the attribute of each field of a class, or None if it is no record."""
+    if _is_model(kind):
+        return [(name, name) for name in kind.model_fields]
+    if issubclass(kind, msgspec.Struct):
+        return [(one.encode_name, one.name) for one in msgspec.structs.fields(kind)]
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else None
+    fields = getattr(kind, "__attrs_attrs__", None) if fields is None else fields
+    return None if fields is None else [(one.name, one.name) for one in fields]
 
 
 def _to_data(value: Any) -> Any:
@@ -198,6 +208,13 @@ def _to_data(value: Any) -> Any:
     kind = type(value)
     if kind in IMMUTABLE:
         return value
+    if kind is dict:
+        return {
+            key if type(key) is str else _to_data(key): item
+            if type(item) in IMMUTABLE
+            else _to_data(item)
+            for key, item in value.items()
+        }
     if isinstance(value, enum.Enum):
         return _to_data(value.value)
     has_items = isinstance(value, (dict, *SEQUENCES, set, frozenset))
@@ -213,7 +230,7 @@ def _to_data(value: Any) -> Any:
 
 def _items_to_data(value: Any) -> Any:
     if isinstance(value, dict):
-        return {_to_data(key): _to_data(item) for key, item in plain_dict(value).items()}
+        return _to_data(plain_dict(value))
     items = [_to_data(item) for item in value]
     if isinstance(value, SEQUENCES):
         return tuple(items) if isinstance(value, tuple) else items
@@ -257,7 +274,8 @@ def _rebuild_model(kind: Any, data: object) -> object:
 
 def _difference(given: Any, rebuilt: Any, path: str) -> str | None:
     """Describe the first part of `given` that `rebuilt` does not preserve."""
-    kind, other = type(given), type(rebuilt)
+    kind: Any = type(given)
+    other = type(rebuilt)
     if kind is not other and (
         any(hasattr(kind, mark) for mark in CLASS_MARKS) or _fields(rebuilt) is not None
     ):
@@ -272,10 +290,12 @@ def _difference(given: Any, rebuilt: Any, path: str) -> str | None:
         is_same = given == rebuilt or encode_value(given) == encode_value(_to_data(rebuilt))
         return None if is_same else f"{path}: {kind.__name__} would come back changed"
     # SQLAlchemy also maps relationships. They are no fields, and would come back empty.
-    for name in (*parts, *getattr(kind, "_sa_class_manager", ())):
+    for name in (*parts, *orm_attributes(kind)):
         if name not in others:
             return f"{path}.{name} would be lost"
-        if problem := _difference(parts.get(name), others[name], f"{path}.{name}"):
+        part, twin = parts.get(name), others[name]
+        is_same = type(part) in IMMUTABLE and type(part) is type(twin) and part == twin
+        if not is_same and (problem := _difference(part, twin, f"{path}.{name}")):
             return problem
     is_grown = kind is other and len(others) > len(parts)
     return f"{path}: {kind.__name__} would come back longer" if is_grown else None

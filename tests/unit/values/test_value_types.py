@@ -20,8 +20,10 @@ import msgpack
 import msgspec
 import pydantic
 import pytest
+import sqlmodel
 from hypothesis import given
 from hypothesis import strategies as st
+from sqlalchemy.orm import relationship
 from werkzeug.datastructures import MultiDict
 
 import cache
@@ -246,20 +248,16 @@ def test_the_command_line_and_the_redis_port_show_plain_forms() -> None:
 
 
 def test_a_row_whose_relationships_would_be_lost_is_rejected() -> None:
-    class Team(pydantic.BaseModel):
-        name: str
+    class Team(sqlmodel.SQLModel, table=True):
+        name: str = sqlmodel.Field(primary_key=True)
+        heroes: list[Hero] = sqlmodel.Relationship(sa_relationship=relationship("Hero"))
 
-    class Page(pydantic.BaseModel):
-        teams: list[Team]
+    class Hero(sqlmodel.SQLModel, table=True):
+        team: str = sqlmodel.Field(primary_key=True, foreign_key="team.name")
 
-    codec, page = ValueType(Page), Page(teams=[Team(name="a")])
-    # SQLAlchemy lists the columns and relationships of a SQLModel table here.
-    Team._sa_class_manager = mapped = {"name": None}  # type: ignore[attr-defined]
-    assert page == codec.decode(codec.encode(page))
-
-    mapped["heroes"] = None
-    with pytest.raises(CodecError, match=r"\$.teams.0.heroes would be lost"):
-        codec.encode(page)
+    assert Hero(team="a") == ValueType(Hero).decode(ValueType(Hero).encode(Hero(team="a")))
+    with pytest.raises(CodecError, match=r"\$.heroes would be lost"):
+        ValueType(Team).encode(Team(name="a"))
 
 
 def test_a_model_may_override_model_validate_as_sqlmodel_does() -> None:
