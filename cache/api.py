@@ -30,6 +30,7 @@ from cache.values.durations import DEFAULT, Wait
 from cache.values.entries import CacheEntry, CacheStats, V
 from cache.values.globs import check_pattern, key_matcher
 from cache.values.keys import K, Key, Ttl, check_plain_key, has_prefix
+from cache.values.sharing import private_copy
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -575,6 +576,22 @@ class Cache(ABC, Generic[V]):
     ) -> bool:
         """Store `value` if the result of `_reserve` still holds; return whether it did."""
         return False
+
+    def _reading_here(self) -> Callable[..., Any] | None:
+        """Return the root's `read_here` for the keys of this view, or None if it has none.
+
+        `read_here(key, default)` returns what `get` would, or `UNKNOWN` if that takes a wait.
+        """
+        root: Any = self._root()
+        read: Callable[..., Any] | None = root.read_here if root._runs_in_any_thread else None
+        if read is None or root is self:
+            return read
+        return lambda key, default=None: read(self._locate(key)[1], default)
+
+    def _copy_of(self, key: Key, value: object) -> object:
+        """Return one caller's own copy of the value that a read of `key` has just returned."""
+        root, key = self._locate(key)
+        return private_copy(value) if root is self else root._copy_of(key, value)
 
     def _as_read(self, value: object) -> object:
         """Return `value` as a read would return it, without I/O. Raises `CodecError` like a write."""

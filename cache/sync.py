@@ -25,6 +25,7 @@ from typing import (
 
 from cache.api import Cache, CacheEntry, CacheStats, ConnectedCache, SetOptions, V
 from cache.backends.engines import DirectEngine, Engine, LoopEngine, Method, SyncFactory, engine_for
+from cache.backends.local import LocalCache
 from cache.backends.stand_ins import folder_of_tests
 from cache.errors import CacheError, ConfigError, LockLostError, SessionLostError
 from cache.features.loads.flights import Loaded
@@ -159,7 +160,11 @@ class SyncCache(Generic[V]):
             self._peek_again = lambda key, default: engine.run(cache._peek_again, key, default)
             # `@cached` prefers these, see `Cache._peek`.
             self._peek = engine.reader(cache, loads=False)
-            self._peek_entry = lambda key: engine.run(cache._peek_entry, key)
+            self._peek_entry = getattr(cache, "get_entry_nowait", None) or (
+                lambda key: engine.run(cache._peek_entry, key)
+            )
+        if type(self).set is SyncCache.set and type(cache).set is LocalCache.set:
+            self.set = cast("LocalCache[V]", cache).set_nowait  # type: ignore[method-assign]
 
     def __repr__(self) -> str:
         return f"<SyncCache of {self._cache!r}>"
@@ -347,10 +352,9 @@ class SyncCache(Generic[V]):
             tags: tags of the loaded value, see `invalidate_tags`.
             min_ttl: a value with fewer seconds left counts as absent and is replaced.
         """
-        checked_tags = check_tags(tags)
-        load = self._engine.load
-        value = load(self._cache, key, factory, ttl=ttl, tags=checked_tags, min_ttl=min_ttl)
-        return cast(V, value)
+        tags = check_tags(tags) if tags else ()
+        value: V = self._engine.load(self._cache, key, factory, ttl=ttl, tags=tags, min_ttl=min_ttl)
+        return value
 
     def lock(
         self, key: Key, *, lease: Wait = 10.0, wait: Wait = 5.0, renew: bool = True
@@ -382,7 +386,8 @@ class SyncCache(Generic[V]):
             ConfigError: the cache was not opened with `cluster://`.
         """
         engine = self._engine
-        if isinstance(engine, DirectEngine):  # A session needs an event loop that keeps it alive.
+        # A session needs an event loop that keeps it alive.
+        if isinstance(engine, DirectEngine) and isinstance(engine.root, ConnectedCache):
             engine = LoopEngine(engine.root, None, may_block_loop=True)
         return SyncLock(engine, lambda wait: _consistent_lock_of(self._cache, name, wait), wait)
 
@@ -462,7 +467,7 @@ class SyncCache(Generic[V]):
         """Return a `Pipeline`. Use `with users.pipeline() as batch:`, and read the results after it."""
         from cache.features.blocking import SyncPipeline
 
-        return SyncPipeline(self._engine.wait, self._cache)
+        return SyncPipeline(self._engine.run, self._cache)
 
     def add_index(self, path: str, *, name: str | None = None) -> None:
         """Index a field of the dictionaries in this cache for `find`. See `Cache.add_index`."""
@@ -494,7 +499,7 @@ class SyncCache(Generic[V]):
         from cache.features.blocking import SyncEvents
 
         make = partial(self._cache.events, kinds=kinds, key=key, prefix=prefix, after=after)
-        return SyncEvents(self._engine.wait, self._run(_called, make, include_value=include_value))
+        return SyncEvents(self._engine.run, self._run(_called, make, include_value=include_value))
 
     @overload
     def topic(self, name: str, *, reliable: Literal[False] = False) -> SyncTopic: ...
@@ -510,14 +515,14 @@ class SyncCache(Generic[V]):
 
         if reliable:
             kept = self._cache.topic(name, reliable=True, **capacities)
-            return SyncReliableTopic(self._engine.wait, kept)
-        return SyncTopic(self._engine.wait, self._cache.topic(name))
+            return SyncReliableTopic(self._engine.run, kept)
+        return SyncTopic(self._engine.run, self._cache.topic(name))
 
     def topics(self, pattern: str = "*") -> SyncTopicPattern:
         """Return the topics that match a pattern with `*`, `?`, `[a-z]`, `[^a-z]` and backslash escapes."""
         from cache.features.blocking import SyncTopicPattern
 
-        return SyncTopicPattern(self._engine.wait, self._cache.topics(pattern))
+        return SyncTopicPattern(self._engine.run, self._cache.topics(pattern))
 
     def topic_counts(self) -> TopicCounts:
         """Return the numbers of subscribers of all topics and patterns."""
@@ -528,25 +533,25 @@ class SyncCache(Generic[V]):
         """Return the hash under `key`. See `Cache.hash` for the options."""
         from cache.features.collections.blocking import SyncHash
 
-        return SyncHash(self._engine.wait, self._cache.hash(key, ttl=ttl, renew=renew))
+        return SyncHash(self._engine.run, self._cache.hash(key, ttl=ttl, renew=renew))
 
     def list(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SyncList:
         """Return the list under `key`. See `Cache.hash` for the options."""
         from cache.features.collections.blocking import SyncList
 
-        return SyncList(self._engine.wait, self._cache.list(key, ttl=ttl, renew=renew))
+        return SyncList(self._engine.run, self._cache.list(key, ttl=ttl, renew=renew))
 
     def set_of(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SyncSet:
         """Return the set under `key`. See `Cache.hash` for the options."""
         from cache.features.collections.blocking import SyncSet
 
-        return SyncSet(self._engine.wait, self._cache.set_of(key, ttl=ttl, renew=renew))
+        return SyncSet(self._engine.run, self._cache.set_of(key, ttl=ttl, renew=renew))
 
     def sorted_set(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SyncSortedSet:
         """Return the sorted set under `key`. See `Cache.hash` for the options."""
         from cache.features.collections.blocking import SyncSortedSet
 
-        return SyncSortedSet(self._engine.wait, self._cache.sorted_set(key, ttl=ttl, renew=renew))
+        return SyncSortedSet(self._engine.run, self._cache.sorted_set(key, ttl=ttl, renew=renew))
 
     def cached(self, *misplaced: Never, **options: Unpack[CachedOptions]) -> BlockingDecorator:
         """Return a decorator that stores function results in this cache. See `cache.cached`."""
@@ -573,7 +578,7 @@ class SyncLock:
     """
 
     def __init__(self, engine: Engine, make: Method[Lock | _ConsistentHold], wait: Wait) -> None:
-        self._run = engine.wait
+        self._run = engine.run
         self._make = make
         self._wait = wait
         # Holds are kept by thread, so a thread that lost the lock cannot release its successor's hold.

@@ -1,9 +1,8 @@
 """Engines run the blocking calls of `SyncCache` on an async cache.
 
-`DirectEngine` serves the caches on a store, in the calling thread.
-`LocalEngine` serves in-process caches. Their methods never wait, so the calling thread runs them under a
-lock. `LoopEngine` serves all other caches, on their event loop. Both run the factories of `get_or_set` in the
-calling thread, where a factory finds its thread-local connections, may call the cache and blocks no loop.
+`DirectEngine` runs them in the calling thread. `LoopEngine` serves the caches that belong to an event loop.
+Both run the factories of `get_or_set` in the calling thread, where a factory finds its thread-local
+connections, may call the cache and blocks no loop.
 """
 
 from __future__ import annotations
@@ -14,16 +13,14 @@ import math
 import queue
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from cache.api import Cache, CacheEntry, CacheStats, ConnectedCache
+from cache.api import Cache, CacheStats, ConnectedCache
 from cache.backends.local import LocalCache
-from cache.backends.local.base import InProcessCache
 from cache.errors import CacheError, ClosedError, CodecError, WrongLoopError
 from cache.features.drivers import drive
 from cache.features.loads.cached_factory import CachedFactory, is_counted
-from cache.features.loads.flights import Flight, Loaded, ThreadFlight, check_factory
+from cache.features.loads.flights import Loaded, run_factory
 from cache.features.loads.waits import CURRENT, Waits
 from cache.runtime.background import (
     DEADLOCK_CHECK_INTERVAL,
@@ -33,11 +30,9 @@ from cache.runtime.background import (
     submit,
     wait_for,
 )
-from cache.runtime.coroutines import run_at_once
 from cache.runtime.forks import watch
 from cache.runtime.threads import running_loop
-from cache.values.durations import Default
-from cache.values.entries import ABSENT, UNKNOWN
+from cache.values.entries import UNKNOWN
 from cache.values.keys import Key, Ttl
 
 if TYPE_CHECKING:
@@ -59,55 +54,6 @@ Reader = Callable[..., Any]
 """A blocking `get(key, default)`."""
 
 
-class ReadsHere(Protocol):
-    """A cache that has some of its entries in this process."""
-
-    def read_here(self, key: Key, missing: object) -> object:
-        """Return a value or `missing` without a wait, or else `UNKNOWN`. Any thread may call this."""
-        ...
-
-
-class Engine(Protocol):
-    """Runs the calls of a `SyncCache` and of its namespaces."""
-
-    def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
-        """Call an async method and return its result."""
-        ...
-
-    def wait(self, method: Method[R], *args: object, **kwargs: object) -> R:
-        """Call an async method that may wait for others, as that of a lock or a subscription does."""
-        ...
-
-    def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:  # Any: of every type
-        """Return a blocking `get` for the engine's cache or a view of it. Without `loads`, it is `_peek`."""
-        ...
-
-    def load(
-        self,
-        cache: Cache[Any],
-        key: Key,
-        factory: SyncFactory,
-        *,
-        ttl: Ttl,
-        tags: tuple[str, ...],
-        min_ttl: float,
-    ) -> Any:
-        """Run `get_or_set` on `cache`."""
-        ...
-
-    def stats(self, cache: Cache[Any]) -> CacheStats:
-        """Return the statistics of the cache."""
-        ...
-
-    def close_scan(self, keys: AsyncIterator[object]) -> None:
-        """Close an unfinished scan."""
-        ...
-
-    def close(self) -> None:
-        """Close the cache."""
-        ...
-
-
 def engine_for(
     cache: Cache[Any],  # Any: values of every type
     loop: asyncio.AbstractEventLoop | None,
@@ -116,25 +62,9 @@ def engine_for(
 ) -> Engine:
     """Return an engine for a cache or view that runs on `loop`. None selects the background loop."""
     root = cache._root()
-    if isinstance(root, InProcessCache):
-        return LocalEngine(root)
     if root._runs_in_any_thread:
         return DirectEngine(root)
     return LoopEngine(root, loop, may_block_loop=may_block_loop)
-
-
-def run_factory(factory: SyncFactory) -> Loaded[Any]:  # Any: values of every type
-    """Run a factory and return its result as `Loaded`.
-
-    Raises:
-        CacheError: the factory is async.
-    """
-    made = check_factory(factory)()
-    if inspect.isawaitable(made):
-        if inspect.iscoroutine(made):
-            made.close()
-        raise CacheError("a factory of a SyncCache must not be async; use the async cache for it")
-    return made if isinstance(made, Loaded) else Loaded(made)
 
 
 # -- in the calling thread -----------------------------------------------------------------------
@@ -145,27 +75,28 @@ def _drive(method: Method[R], *args: object, **kwargs: object) -> R:
 
 
 class DirectEngine:
-    """Runs the coroutines of a cache on a store in the calling thread."""
+    """Runs the coroutines of a cache in the calling thread."""
 
-    run = wait = staticmethod(_drive)
+    run = staticmethod(_drive)
 
     def __init__(self, root: Cache[Any]) -> None:
         self.root = root
 
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
-        """Return a blocking `get`. Most reads need no coroutine."""
-        read_here, read = cast(ReadsHere, self.root).read_here, cache.get if loads else cache._peek
-        go_on = cast("Reads[Any]", self.root)._get_elsewhere if loads else read
+        """Return a blocking `get` for the root or a view of it. Without `loads`, it is `_peek`."""
+        read_here, read = cache._reading_here(), cache.get if loads else cache._peek
+        if read_here is None:
+            return lambda key, default=None: drive(read(key, default))
+        if isinstance(self.root, LocalCache):
+            return read_here  # It never waits.
+        if loads and cache is self.root:
+            read = cast("Reads[Any]", cache)._get_elsewhere
 
         def get(key: Key, default: object = None) -> Any:
             value = read_here(key, default)
-            return drive(go_on(key, default)) if value is UNKNOWN else value
-
-        def get_in_view(key: Key, default: object = None) -> Any:
-            value = read_here(cache._locate(key)[1], default)
             return drive(read(key, default)) if value is UNKNOWN else value
 
-        return get if cache is self.root else get_in_view
+        return get
 
     def load(self, cache: Cache[Any], key: Key, factory: SyncFactory, **options: Any) -> Any:
         """Run `get_or_set`."""
@@ -181,117 +112,6 @@ class DirectEngine:
     def close(self) -> None:
         """Close the cache."""
         drive(self.root.close())
-
-
-class LocalEngine:
-    """Calls an in-process cache under a lock, in the calling thread.
-
-    The cache's methods are coroutines that never wait, so one `send` completes them.
-    The engine hides the thread's event loop from them, because blocking code may never yield to it.
-
-    The lock is reentrant, because a value's finalizer or a signal handler may call the cache.
-    """
-
-    wait = staticmethod(_drive)
-
-    def __init__(self, root: InProcessCache[Any]) -> None:
-        self.root = root
-        self.lock = root.flights.lock
-        self._flights = root.flights
-
-    def run(self, method: Method[R], *args: object, **kwargs: object) -> R:
-        """Call an async method and return its result."""
-        with self.lock:
-            loop = asyncio._get_running_loop()
-            if loop is None:
-                return run_at_once(method(*args, **kwargs))
-            asyncio._set_running_loop(None)
-            try:
-                return run_at_once(method(*args, **kwargs))
-            finally:
-                asyncio._set_running_loop(loop)
-
-    def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
-        """Return a blocking `get`. A hit of a text key costs a lookup and a clock reading."""
-
-        def get(key: Key, default: object = None) -> Any:
-            return self.run(cache.get, key, default)
-
-        root = self.root
-        if cache is not root or not isinstance(root, LocalCache):
-            return get
-        return root.get_nowait
-
-    def load(
-        self,
-        cache: Cache[Any],
-        key: Key,
-        factory: SyncFactory,
-        *,
-        ttl: Ttl,
-        tags: tuple[str, ...],
-        min_ttl: float,
-    ) -> Any:
-        """Return the value of `key`. If it is absent, one of the calling threads loads it."""
-
-        def read() -> CacheEntry[Any] | None:
-            entry = self.run(
-                cache._peek_entry if is_counted(factory) else partial(_peek, cache), key
-            )
-            is_usable = entry is not None and (min_ttl <= 0 or entry.ttl >= min_ttl < math.inf)
-            return entry if is_usable else None
-
-        _, outer = cache._locate(key)
-        keep = partial(self._keep, cache, key, ttl=ttl, tags=tags, min_ttl=min_ttl)
-        run, is_refresh = partial(run_factory, factory), min_ttl == math.inf
-        found = self._flights.run_blocking(outer, run, keep, tags, read, needs_new_load=is_refresh)
-        return self._out(found.value) if isinstance(found, Loaded) else found.value
-
-    def _keep(
-        self,
-        cache: Cache[Any],
-        key: Key,
-        loaded: Loaded[Any],
-        flight: Flight[Any],
-        *,
-        ttl: Ttl,
-        tags: tuple[str, ...],
-        min_ttl: float,
-    ) -> None:
-        checked_tags = loaded._tags_with(tags)
-        if loaded.store and not self._flights.is_closed and flight.may_keep(checked_tags):
-            own = ttl if isinstance(loaded.ttl, Default) else loaded.ttl
-            with self.root._returning_unstored(min_ttl):
-                self.run(cache.set, key, loaded.value, ttl=own, tags=checked_tags)
-
-    def _out(self, value: Any) -> Any:
-        if isinstance(self.root, LocalCache) and self.root.copies_values:
-            return self.root.copy_value(value)
-        return value
-
-    def stats(self, cache: Cache[Any]) -> CacheStats:
-        """Return the statistics of the cache."""
-        with self.lock:
-            return cache.stats()
-
-    def close_scan(self, keys: AsyncIterator[object]) -> None:
-        """Do nothing, because a local scan holds no resources."""
-
-    def close(self) -> None:
-        """Close the cache. Threads that wait for another thread's load get `ClosedError`."""
-        with self.lock:
-            waiting = [f for f in self._flights.loading.values() if isinstance(f, ThreadFlight)]
-            self._flights.outdate_all()
-            self.run(self.root.close)
-        for flight in waiting:
-            flight.error = ClosedError("the cache was closed during the load")
-            flight.done.set()
-
-
-async def _peek(cache: Cache[Any], key: Key) -> CacheEntry[Any] | None:
-    """Return the entry of a local cache, and count neither a hit nor a miss."""
-    value, left = await cache._peek_again(key, ABSENT), await cache.ttl(key)
-    return None if value is ABSENT or left is None else CacheEntry(value, left)
 
 
 # -- on the loop -----------------------------------------------------------------------------------
@@ -416,8 +236,6 @@ class LoopEngine:
         self._check_may_wait(loop)
         return wait_for(submit(loop, method, *args, on_end=None, **kwargs))
 
-    wait = run
-
     def reader(self, cache: Cache[Any], *, loads: bool = True) -> Reader:
         """Return a blocking `get`."""
         # The cache replaces its methods when it opens.
@@ -486,6 +304,10 @@ class LoopEngine:
         finally:
             future.abandon()  # It is unfinished only if a signal handler has raised, as at Ctrl-C.
         wait_for(future)
+
+
+Engine = DirectEngine | LoopEngine
+"""Runs the calls of a `SyncCache` and of its namespaces."""
 
 
 async def _end(keys: Any) -> None:  # Any: an async generator

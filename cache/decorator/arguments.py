@@ -14,6 +14,7 @@ import hashlib
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from keyword import iskeyword
 from pathlib import PosixPath, PurePosixPath, PureWindowsPath, WindowsPath
 from types import FunctionType
 from typing import Any, Final
@@ -28,6 +29,9 @@ DEPTH_MAX: Final = 20
 TEXT_LENGTH_MAX: Final = 256
 """Maximum characters of the arguments in a default key. A digest replaces longer text."""
 DIGEST_BYTES: Final = 16
+
+COPIED: Final = frozenset({list, tuple, dict, set})
+"""The types that `copy_containers` copies."""
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
@@ -51,36 +55,17 @@ class Arguments:
         self.names = tuple(parameter.name for parameter in parameters)
         """Names of all parameters, in the order of the values that `bind` returns."""
         kinds = [parameter.kind for parameter in parameters]
-        self._takes_any_name = inspect.Parameter.VAR_KEYWORD in kinds
         self.has_spellings = bool(self.hidden) and any(kind in VARIADIC for kind in kinds)
         """Whether `bind` cannot tell if `f(7)` is `f(user_id=7)`, because a wrapper may shift the 7."""
-        self._required_count = sum(
-            [p.default is p.empty for p in parameters if p.kind in POSITIONAL]
-        )
         self._position_count = sum([kind in POSITIONAL for kind in kinds])
         self._keywords = {
             p.name for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
         }
-        self._defaults = tuple(parameter.default for parameter in parameters)
-        needs_names = any(
-            (p.kind is p.KEYWORD_ONLY and p.default is p.empty) or p.kind in VARIADIC
-            for p in parameters
-        )
-        self._fast_count_max = -1 if needs_names else self._position_count
-        """Most arguments that the fast path of `bind` takes. -1 disables that path."""
-
-    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
-        """Return the value of each parameter.
-
-        Raises:
-            TypeError: the arguments do not match the signature.
-        """
-        if not kwargs and self._required_count <= len(args) <= self._fast_count_max:
-            return args + self._defaults[len(args) :] if len(args) < len(self.names) else args
-        if self._takes_any_name and len(kwargs) > 1:
-            kwargs = dict(sorted(kwargs.items()))  # `invalidate` may name them in another order.
-        bound = self._bind(args, kwargs)
-        return tuple(bound.arguments[name] for name in self.names)
+        self.bind: Callable[..., tuple[Any, ...]] = _binder(self.signature, name, _values_text)
+        """Takes the arguments of a call and returns the value of each parameter, or raises `TypeError`."""
+        self.spread: Callable[..., tuple[tuple[Any, ...], dict[str, Any]]]
+        self.spread = _binder(self.signature, name, _arguments_text)
+        """Like `bind`, but returns the arguments with defaults filled in, positional wherever possible."""
 
     def common_text(self, values: Iterable[object]) -> str:
         """Return a text that all spellings of a call share: its values without names, order and defaults."""
@@ -102,17 +87,12 @@ class Arguments:
             return kwargs
         return {**dict.fromkeys(self._keywords - passed), **kwargs}
 
-    def spread(
-        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the arguments with defaults filled in, positional wherever possible."""
-        bound = self._bind(args, kwargs)
-        return bound.args, bound.kwargs
-
     def copy(
         self, parameters: Collection[str], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return the arguments of a valid call, with the containers of `parameters` copied."""
+        if COPIED.isdisjoint(map(type, (*args, *kwargs.values()))):
+            return args, dict(kwargs)
         by_place, by_name = list(args), dict(kwargs)
         for place, value in enumerate(args):
             if self.names[min(place, self._position_count)] in parameters:
@@ -122,13 +102,37 @@ class Arguments:
                 by_name[name] = copy_containers(value)
         return tuple(by_place), by_name
 
-    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
-        try:
-            bound = self.signature.bind(*args, **kwargs)
-        except TypeError as error:
-            raise TypeError(f"{self.function_name}(): {error}") from None
-        bound.apply_defaults()
-        return bound
+
+def _binder(
+    signature: inspect.Signature, name: str, body: Callable[[list[inspect.Parameter]], str]
+) -> Any:  # Any: a function with these parameters
+    """Compile a function that has these parameters, because `Signature.bind` takes longer than a hit."""
+    parameters = list(signature.parameters.values())
+    # Only a positional-only parameter of a built-in function can have a keyword as its name.
+    bare = [inspect.Parameter(p.name + "_" * iskeyword(p.name), p.kind) for p in parameters]
+    head = str(inspect.Signature(bare))[1:-1]
+    binder = eval(f"lambda {head}: {body(bare)}", {"__sorted__": _by_name})  # noqa: S307  # identifiers
+    optional = [p for p in parameters if p.default is not p.empty]
+    binder.__defaults__ = tuple(p.default for p in optional if p.kind in POSITIONAL)
+    binder.__kwdefaults__ = {p.name: p.default for p in optional if p.kind is p.KEYWORD_ONLY}
+    binder.__qualname__ = name
+    return binder
+
+
+def _by_name(kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    return dict(sorted(kwargs.items()))  # `invalidate` may name them in another order.
+
+
+def _values_text(parameters: list[inspect.Parameter]) -> str:
+    values = [f"__sorted__({p.name})" if p.kind is p.VAR_KEYWORD else p.name for p in parameters]
+    return f"({''.join(f'{value},' for value in values)})"
+
+
+def _arguments_text(parameters: list[inspect.Parameter]) -> str:
+    args = "".join(f"{p}," for p in parameters if p.kind in (*POSITIONAL, p.VAR_POSITIONAL))
+    named = [f"{p.name!r}: {p.name}" for p in parameters if p.kind is p.KEYWORD_ONLY]
+    named += [str(p) for p in parameters if p.kind is p.VAR_KEYWORD]
+    return f"(({args}), {{{','.join(named)}}})"
 
 
 def _called_signature(function: Callable[..., object], receiver: str | None) -> inspect.Signature:
@@ -251,11 +255,6 @@ ATOMS: Final[Mapping[type, Callable[[Any], str]]] = {  # Any: the type in the ke
 """Converters to text, by exact type. Subclasses are excluded because they may behave differently."""
 
 
-def shorten(text: str) -> str:
-    """Return `text`, or a digest of it if it is too long for a key. Digests do not collide by chance."""
-    return text if len(text) <= TEXT_LENGTH_MAX else digest(text)
-
-
 def digest(text: str) -> str:
     """Return a short text that stands for `text`."""
     return "#" + hashlib.blake2b(text.encode(), digest_size=DIGEST_BYTES).hexdigest()
@@ -264,10 +263,10 @@ def digest(text: str) -> str:
 def copy_containers(value: Any, depth: int = 0) -> Any:  # Any: the same type comes out
     """Return `value` with its lists, dicts, sets and tuples copied. Other objects stay shared."""
     kind = type(value)
-    if depth == DEPTH_MAX:
+    if kind not in COPIED or depth == DEPTH_MAX:
         return value
     if kind is list or kind is tuple:
         return kind([copy_containers(item, depth + 1) for item in value])
     if kind is dict:
         return {key: copy_containers(item, depth + 1) for key, item in value.items()}
-    return set(value) if kind is set else value
+    return set(value)

@@ -13,8 +13,9 @@ from functools import partial
 from threading import RLock
 from typing import Any, Final, Protocol, runtime_checkable
 
-from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
-from cache.decorator.policy import FAULTS, REFRESHES_MAX, Freshness
+from cache.decorator.decisions import Decisions, read
+from cache.decorator.plan import Call, Load, Plan
+from cache.decorator.policy import REFRESHES_MAX
 from cache.decorator.tasks import Work
 from cache.decorator.uncommitted import Uncommitted
 from cache.errors import CodecError
@@ -27,7 +28,6 @@ from cache.runtime.transactions import open_transactions
 from cache.values.durations import DEFAULT
 from cache.values.entries import ABSENT, CacheEntry
 from cache.values.keys import Key, Ttl
-from cache.values.sharing import IMMUTABLE, private_copy
 
 REFRESH_THREADS: Final = 4
 """Maximum concurrent reloads of one function. Further reloads wait for a thread."""
@@ -73,7 +73,11 @@ class BlockingCalls(Decisions[Future[Any]]):
     """Serves the calls of one sync function. Its coroutines block instead of suspending."""
 
     def __init__(self, cache: BlockingCache, plan: Plan) -> None:
-        super().__init__(cache, plan, RLock())  # The lock also guards `_refreshes`.
+        self._read: Callable[[Key, Any], Any] = lambda key, _: read(cache, plan, key)
+        if not plan.settings.needs_entry:
+            self._read = getattr(cache, "_peek", self._read)
+        super().__init__(cache, plan, self._read)
+        self._lock = RLock()  # guards `_refreshes`
         self._refreshes: dict[Key | None, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None
         self._uncommitted = Uncommitted(cache, self._commit_failed)
@@ -84,67 +88,21 @@ class BlockingCalls(Decisions[Future[Any]]):
         self._lock, self._refreshes, self._threads = RLock(), {}, None
         self._flights = SingleFlight()
 
-    def value(self, args: Args, kwargs: Kwargs) -> Any:
-        """Return the value of a call, from the cache or from the function."""
-        plan = self.plan
-        values = plan.bind(args, kwargs)
-        key = plan.key(args, kwargs, values)
-        if self._policy.is_skipping:
-            return run_at_once(self._serve_skipping(Call(args, kwargs, plan.copy, key)))
-        if self._uncommitted.removals and self._uncommitted.has_changed(self._transactions(), key):
-            return run_at_once(self._serve_missing(Call(args, kwargs, plan.copy, key)))
-        cache = self.cache
-        try:
-            if self._needs_entry:
-                read = cache._peek_entry if self._peeks else cache.get_entry
-                entry = read(key)
-            else:
-                read = cache._peek if self._peeks else cache.get
-                found = read(key, ABSENT)
-                if plan.result is not None:
-                    found = plan.result.rebuild(found)
-                if found is not ABSENT:
-                    with self._lock:
-                        self.counts.hits += 1
-                    return (
-                        found
-                        if type(found) in IMMUTABLE or not plan.copies_hits
-                        else private_copy(found)
-                    )
-                entry = None
-        except FAULTS as error:
-            call = Call(args, kwargs, plan.copy, key)
-            return run_at_once(self._serve_after_failed_read(call, error))
-        if plan.result is not None:
-            entry = plan.result.rebuild_entry(entry)
-        if entry is None:
-            return run_at_once(self._serve_missing(Call(args, kwargs, plan.copy, key)))
-        with self._lock:
-            freshness = self._policy.judge(entry)
-            self.counts.hits += freshness is Freshness.FRESH
-        if freshness is Freshness.FRESH:
-            return private_copy(entry.value) if plan.copies_hits else entry.value
-        return run_at_once(self._serve_old(Call(args, kwargs, plan.copy, key), entry, freshness))
-
     # -- loads -------------------------------------------------------------------------------
 
     def _load(self, load: Load) -> Loaded[Any]:
         """Run the function, and return its value with the time to live and tags."""
-        monotonic = self.plan.settings.clock.monotonic
-        with self._lock:
-            self.counts.loads += 1
-        started_at = monotonic()
+        self.counts.loads += 1
+        started_at = self.plan.settings.clock.monotonic()
         args, kwargs = load.arguments()
         try:
-            made = self.plan.for_cache(load.call, self.plan.function(*args, **kwargs))
-            with self._lock:
-                load.loaded = self._policy.loaded(made, monotonic() - started_at)
+            loaded = self.plan.finish(load, self.plan.function(*args, **kwargs), started_at)
         except Exception as error:
-            with self._lock:
-                self.plan.count_error(error)
+            self.plan.count_error(error)
             raise
-        run_at_once(self._remove_replaced(load, load.loaded))
-        return load.loaded
+        if load.is_reload and not loaded.store:
+            run_at_once(self._remove_replaced(load))
+        return loaded
 
     async def _get_or_set(self, call: Call, load: Load, min_ttl: float) -> Any:
         if transactions := self._transactions():
@@ -177,8 +135,13 @@ class BlockingCalls(Decisions[Future[Any]]):
 
     def _load_uncommitted(self, transactions: list[Any], load: Load, min_ttl: float) -> Any:
         """Return a result that may be rolled back, and that no other caller gets before the commit."""
-        remove = partial(self._remover(), load.call.key) if min_ttl == math.inf else None
-        run = partial(self._load, load)
+        remove = None
+        if min_ttl == math.inf:
+            remove, self._read_here = (
+                partial(self._remover(), load.call.key),
+                self._read_unless_changed,
+            )
+        run, load.is_kept = partial(self._load, load), True
         value = self._uncommitted.load(transactions, self.plan, load.call, run, remove)
         if self.plan.root is not None:
             with suppress(CodecError):
@@ -188,11 +151,18 @@ class BlockingCalls(Decisions[Future[Any]]):
     def _repeat_at_commit(
         self, key: Key | None, method: Callable[..., object], *args: object
     ) -> None:
-        self._uncommitted.remove_at_commit(self._transactions(), key, partial(method, *args))
+        if transactions := self._transactions():
+            self._read_here = self._read_unless_changed  # Other functions need no such check.
+            self._uncommitted.remove_at_commit(transactions, key, partial(method, *args))
 
     def _commit_failed(self, error: Exception) -> None:
-        with self._lock:
-            self._policy.cache_failed(error)
+        self._policy.cache_failed(error)
+
+    def _read_unless_changed(self, key: Key, absent: Any) -> Any:
+        """Read a key, unless this thread's transaction has invalidated or refreshed it."""
+        uncommitted = self._uncommitted
+        is_changed = uncommitted.removals and uncommitted.has_changed(self._transactions(), key)
+        return absent if is_changed else self._read(key, absent)
 
     # -- in the background -------------------------------------------------------------------
 

@@ -25,15 +25,13 @@ from typing import (
 
 from cache.decorator.blocking import BlockingCache, BlockingCalls
 from cache.decorator.calls import AsyncCache, AsyncCalls
-from cache.decorator.decisions import Args, Call, Plan
 from cache.decorator.options import CachedOptions, Settings, check_options
+from cache.decorator.plan import Args, Call, Plan
 from cache.decorator.policy import CacheInfo
 from cache.errors import ConfigError
 from cache.features.loads.flights import Loaded
 from cache.runtime.coroutines import AsyncCallable, run_at_once
-from cache.values.entries import ABSENT
 from cache.values.keys import Key
-from cache.values.sharing import IMMUTABLE, private_copy
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -95,7 +93,7 @@ class Decorated(Generic[Calls]):
 
     def cache_info(self) -> CacheInfo:
         """Return the counts of this process. For a method, they cover all instances."""
-        return self._calls.info()
+        return self._calls.counts.snapshot()
 
     def _bind(self, instance: object, owner: type | None) -> Self:
         if self._wrapper is classmethod:
@@ -129,19 +127,8 @@ class Cached(Decorated[AsyncCalls], AsyncCallable, Generic[P, R]):
             ClosedError: the cache was closed.
             Exception: the function's own error, if there is no stale value to return.
         """
-        calls, plan = self._calls, self._calls.plan
-        full = self._bound + args if self._bound else args
-        values = plan.bind(full, kwargs)
-        key = plan.key(full, kwargs, values)
-        value: R
-        if calls.get_nowait is not None:
-            value = calls.get_nowait(key, ABSENT)
-            if value is not ABSENT:
-                calls.counts.hits += 1
-                if type(value) not in IMMUTABLE and plan.copies_hits:
-                    value = private_copy(value)
-                return value
-        value = await calls.value(Call(full, kwargs, plan.copy, key))
+        found: Any = self._calls.look(self._bound + args, kwargs)
+        value: R = await self._calls.serve(found) if type(found) is Call else found
         return value
 
     @overload
@@ -200,7 +187,8 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the value for these arguments. Raises the same errors as a call of `Cached`."""
-        value: R = self._calls.value(self._bound + args, kwargs)
+        found: Any = self._calls.look(self._bound + args, kwargs)
+        value: R = run_at_once(self._calls.serve(found)) if type(found) is Call else found
         return value
 
     @overload

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
-from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-from cache.decorator.decisions import Args, Call, Decisions, Kwargs, Load, Plan
-from cache.decorator.policy import FAULTS, Freshness
+from cache.decorator.decisions import Decisions
+from cache.decorator.plan import Args, Call, Kwargs, Load, Plan
+from cache.decorator.policy import FAULTS
 from cache.decorator.pools import load_pool
 from cache.decorator.tasks import BackgroundTasks, Work
 from cache.decorator.waiting import within
@@ -19,16 +19,15 @@ from cache.features.loads.flights import Loaded, SingleFlight
 from cache.features.loads.waits import Waits
 from cache.runtime.asyncio_cleanup import FutureWaiters
 from cache.runtime.threads import in_thread
-from cache.values.entries import ABSENT, CacheEntry
+from cache.values.entries import ABSENT, UNKNOWN, CacheEntry
 from cache.values.keys import Key, Ttl
-from cache.values.sharing import IMMUTABLE, private_copy
 
 T = TypeVar("T")
 
 
 @runtime_checkable
 class AsyncCache(Protocol):
-    """The methods that the decorator requires. It also uses `get_nowait` and the private hooks of `Cache`."""
+    """The methods that the decorator requires. It also uses the private hooks of `Cache`."""
 
     async def __aenter__(self) -> object:
         """Distinguishes an async cache from a blocking one, whose other methods have the same names."""
@@ -67,61 +66,20 @@ class AsyncCalls(Decisions[FutureWaiters[Any]]):
     """
 
     def __init__(self, cache: AsyncCache, plan: Plan, *, is_async: bool) -> None:
-        super().__init__(cache, plan, nullcontext())
-        # A cache that never waits offers its `get` without a coroutine too, as `LocalCache` does.
-        nowait = None if self._needs_entry or plan.result else getattr(cache, "get_nowait", None)
-        self.get_nowait: Callable[[Key, Any], Any] | None = nowait
-        entry_nowait = getattr(cache, "get_entry_nowait", None)
-        self._get_entry_nowait: Callable[[Key], CacheEntry[Any] | None] | None = entry_nowait
+        read_here = cache._reading_here() if hasattr(cache, "_reading_here") else None
+        if plan.settings.needs_entry:
+            entry_of = getattr(cache, "get_entry_nowait", None)
+            read_here = entry_of and (lambda key, _: entry_of(key))
+        super().__init__(cache, plan, read_here or (lambda key, _: UNKNOWN))
         self._is_async = is_async
         self._tasks = BackgroundTasks()
-
-    async def value(self, call: Call) -> Any:
-        """Return the value of a call, from the cache or from the function."""
-        cache = self.cache
-        if self._policy.is_skipping:
-            return await self._serve_skipping(call)
-        try:
-            if self.get_nowait is not None:
-                entry = None  # `Cached.__call__` has already missed.
-            elif not self._needs_entry:
-                read = cache._peek if self._peeks else cache.get
-                found = await within(read(call.key, ABSENT), self._timeout, call.copy_arguments)
-                if self.plan.result is not None:
-                    found = self.plan.result.rebuild(found)
-                if found is not ABSENT:
-                    self.counts.hits += 1
-                    return private_copy(found) if self.plan.copies_hits else found
-                entry = None
-            elif self._get_entry_nowait is not None:
-                entry = self._get_entry_nowait(call.key)
-            else:
-                read = cache._peek_entry if self._peeks else cache.get_entry
-                entry = await within(read(call.key), self._timeout, call.copy_arguments)
-        except FAULTS as error:
-            return await self._serve_after_failed_read(call, error)
-        if self.plan.result is not None:
-            entry = self.plan.result.rebuild_entry(entry)
-        if entry is None:
-            return await self._serve_missing(call)
-        freshness = self._policy.judge(entry)
-        if freshness is Freshness.FRESH:
-            self.counts.hits += 1
-            found = entry.value
-            return (
-                found
-                if type(found) in IMMUTABLE or not self.plan.copies_hits
-                else private_copy(found)
-            )
-        return await self._serve_old(call, entry, freshness)
 
     # -- loads -------------------------------------------------------------------------------
 
     async def _load(self, load: Load) -> Loaded[Any]:
         """Run the function, and return its value with the time to live and tags."""
-        monotonic = self.plan.settings.clock.monotonic
         self.counts.loads += 1
-        started_at = monotonic()
+        started_at = self.plan.settings.clock.monotonic()
         args, kwargs = load.arguments()
         try:
             if self._is_async:
@@ -130,13 +88,13 @@ class AsyncCalls(Decisions[FutureWaiters[Any]]):
                 made = await self._run_in_thread(load.call.key, args, kwargs)
             if inspect.isawaitable(made):  # Only once, because an ORM row may await to itself.
                 made = await made
-            made = self.plan.for_cache(load.call, made)
-            load.loaded = self._policy.loaded(made, monotonic() - started_at)
+            loaded = self.plan.finish(load, made, started_at)
         except Exception as error:
             self.plan.count_error(error)
             raise
-        await self._remove_replaced(load, load.loaded)
-        return load.loaded
+        if load.is_reload and not loaded.store:
+            await self._remove_replaced(load)
+        return loaded
 
     async def _run_in_thread(self, key: Key, args: Args, kwargs: Kwargs) -> Any:
         run = partial(_run_blocking, self.plan.function, *args, **kwargs)

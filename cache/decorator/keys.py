@@ -23,7 +23,14 @@ from operator import attrgetter
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
-from cache.decorator.arguments import ATOMS, Arguments, canonical_text, digest, own_name, shorten
+from cache.decorator.arguments import (
+    ATOMS,
+    TEXT_LENGTH_MAX,
+    Arguments,
+    canonical_text,
+    digest,
+    own_name,
+)
 from cache.decorator.identity import PROMPT, Definition, Instances, module_name, random_name
 from cache.errors import CodecError, ConfigError
 from cache.values.keys import Key
@@ -225,7 +232,7 @@ class KeyMaker:
         is_method: bool,
         is_local: bool,
     ) -> None:
-        self._arguments = arguments
+        self._arguments, self._bind = arguments, arguments.bind
         self._template: Template | None = None
         self._function: Callable[..., Key] | None = None
         self._instances, self._is_local = Instances(), is_local
@@ -277,12 +284,14 @@ class KeyMaker:
                 "rename it, or pass key="
             )
 
-    def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Values) -> Key:
-        """Return the key of a call whose bound arguments are `values`.
+    def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Key:
+        """Return the key of a call.
 
         Raises:
             CodecError: an argument cannot be part of a key.
+            TypeError: the arguments do not match the signature.
         """
+        values = self._bind(*args, **kwargs)
         if self._checks_class and not inspect.isclass(values[0]):
             raise TypeError(
                 f"{self._arguments.function_name}(): its first argument 'cls' is not a class; "
@@ -292,7 +301,7 @@ class KeyMaker:
             return self._template.fill(values)
         if self._function is not None:
             return self._called(self._function, args, kwargs)
-        own = values[self._start :]
+        own = values[1:] if self._start else values
         try:
             text = canonical_text(own[0]) if len(own) == 1 else ",".join(map(canonical_text, own))
         except ValueError:
@@ -303,7 +312,7 @@ class KeyMaker:
             text = f"{self._receiver_text(values[0])};{text}"
         for receiver in self._receivers:
             text = f"{self._receiver_text(receiver)};{text}"
-        return f"{self._prefix}({shorten(text)})"
+        return f"{self._prefix}({text if len(text) <= TEXT_LENGTH_MAX else digest(text)})"
 
     def spelling_tags(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[str]:
         """Return the tag that all spellings of a call share, or no tag if they share their key.
@@ -313,7 +322,7 @@ class KeyMaker:
         """
         if not self._tags_spellings:
             return []
-        args, kwargs = self._arguments.spread(args, kwargs)
+        args, kwargs = self._arguments.spread(*args, **kwargs)
         receivers = [self._receiver_text(each) for each in (*self._receivers, *args[: self._start])]
         values = self._arguments.common_text((*args[self._start :], *kwargs.values()))
         return [digest(f"{self._prefix}{receivers}{values}")]
@@ -340,7 +349,7 @@ class KeyMaker:
     def _called(
         self, function: Callable[..., Key], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Key:
-        all_args, all_kwargs = self._arguments.spread(args, kwargs)
+        all_args, all_kwargs = self._arguments.spread(*args, **kwargs)
         key = function(*all_args, **all_kwargs)
         if not isinstance(key, (str, bytes, int)) or isinstance(key, bool):
             raise CodecError(

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 import enum
 import math
+from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
 from cache.decorator.options import Settings
 from cache.errors import NO_RESPONSE, IndeterminateError, LoaderError, RejectedError
-from cache.features.loads.flights import Loaded
 from cache.runtime.logs import GuardedLogger
 from cache.values.codec import UnusableKeyError
 from cache.values.durations import Default, parse_ttl
@@ -93,7 +93,10 @@ class Freshness(enum.Enum):
 
 
 class Policy:
-    """Decides freshness, times to live and reload pauses for one function, and logs its failures."""
+    """Decides freshness, times to live and reload pauses for one function, and logs its failures.
+
+    Threads share it without a lock, because each change is one step, and a race only moves a pause.
+    """
 
     def __init__(self, settings: Settings, function_name: str) -> None:
         self.settings = settings
@@ -109,7 +112,7 @@ class Policy:
         self._function_name = function_name
         self._grace, self._early = settings.grace, settings.early
         self._logged_at = -math.inf
-        self._paused_until: dict[Key, float] = {}
+        self._paused_until: OrderedDict[Key, float] = OrderedDict()
 
     def judge(self, entry: CacheEntry[Any]) -> Freshness:  # Any: of any function
         """Return the freshness of an entry. With `early`, the result is partly random."""
@@ -140,32 +143,24 @@ class Policy:
         full_ttl = self.settings.ttl + self.settings.grace
         return entry.ttl + max(full_ttl - entry.ttl, 0.0) / 10 + 0.001
 
-    def loaded(self, result: Loaded[Any], seconds: float) -> Loaded[Any]:  # Any: of any function
-        """Return the function's result with its time to live. `seconds` is the duration of the call."""
-        self.load_seconds = seconds
+    def lifetime(self, value: object, ttl: Ttl) -> Ttl:
+        """Return how long to store a result. `ttl` is the function's own choice, or `DEFAULT`."""
         settings = self.settings
-        if result.value is None and settings.skip_none:
-            return Loaded(None, store=False)
-        ttl: Ttl = result.ttl
         if isinstance(ttl, Default):
-            is_short = result.value is None and settings.none_ttl is not None
-            ttl = settings.none_ttl if is_short else settings.ttl
-        if not isinstance(ttl, Default):
-            ttl = self._lifetime(parse_ttl(ttl))
-        return Loaded(result.value, ttl=ttl, tags=result.tags, store=result.store)
+            ttl = settings.none_ttl if value is None and settings.none_ttl else settings.ttl
+        if isinstance(ttl, Default):
+            return ttl
+        if (seconds := parse_ttl(ttl)) is None:
+            return None
+        if settings.jitter > 0:
+            # Keep the result positive even with a jitter of 1.
+            seconds = max(seconds * (1 - settings.jitter * settings.rng.random()), seconds / 1_000)
+        return seconds + settings.grace
 
     def row_ttl(self) -> Ttl:
         """Return the `ttl` for `get_or_set`. It applies only to rows that a map loads from its store."""
         ttl = self.settings.ttl
         return ttl + self.settings.grace if isinstance(ttl, float) else ttl
-
-    def _lifetime(self, ttl: float | None) -> float | None:
-        if ttl is None:
-            return None
-        if self.settings.jitter > 0:
-            # Keep the result positive even with a jitter of 1.
-            ttl = max(ttl * (1 - self.settings.jitter * self.settings.rng.random()), ttl / 1_000)
-        return ttl + self.settings.grace
 
     def cache_failed(self, error: Exception) -> None:
         """Count that the cache failed, and log it once per interval."""
@@ -214,8 +209,8 @@ class Policy:
         return self.settings.clock.monotonic() >= self._probe_at
 
     @contextmanager
-    def probing(self, lock: AbstractContextManager[object]) -> Iterator[None]:
-        """Stop skipping the cache unless the read in the block gets no response. `lock` guards the counts.
+    def probing(self) -> Iterator[None]:
+        """Stop skipping the cache unless the read in the block gets no response.
 
         A cancelled probe also stops the skipping. Otherwise a program that runs each call in its own event
         loop would never use the cache again.
@@ -225,17 +220,16 @@ class Policy:
             yield
         except Exception as error:  # noqa: BLE001  # The next call reports other errors.
             is_unresponsive = isinstance(error, NO_RESPONSE)
-            with lock:
-                self.cache_failed(error)
-                self._skip_cache()
+            self.cache_failed(error)
+            self._skip_cache()
         finally:
             self.is_skipping = is_unresponsive
 
     def reload_failed(self, key: Key, error: Exception) -> None:
         """Pause reloads of `key` for `RETRY_PAUSE` seconds."""
         logger.debug("decorator.reload_failed function=%s", self._function_name, exc_info=error)
-        while len(self._paused_until) >= PAUSES_MAX:
-            self._paused_until.pop(next(iter(self._paused_until)), None)
+        if len(self._paused_until) >= PAUSES_MAX:
+            self._paused_until.popitem(last=False)
         self._paused_until[key] = self.settings.clock.monotonic() + RETRY_PAUSE
 
     def may_reload(self, key: Key) -> bool:

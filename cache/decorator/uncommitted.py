@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any  # Django's connections, blocking caches, and values of every type
 from weakref import WeakValueDictionary, ref
 
-from cache.decorator.decisions import Call, Plan
+from cache.decorator.plan import Call, Plan
 from cache.features.loads.flights import Loaded
 from cache.runtime.transactions import after_commits
 from cache.values.keys import Key

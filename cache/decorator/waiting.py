@@ -6,7 +6,7 @@ first suspends, which a local hit never does.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Coroutine, Generator
 from functools import partial
 from types import coroutine
 from typing import Any, TypeVar
@@ -20,11 +20,10 @@ T = TypeVar("T")
 async def within(
     work: Coroutine[Any, Any, T],
     seconds: float | None,
-    before_wait: Callable[[], None] = lambda: None,
     *,
     is_write: bool = False,
 ) -> T:
-    """Await `work` and return its result. If it suspends, call `before_wait` before any other task runs.
+    """Await `work` and return its result.
 
     Raises:
         UnavailableError: `work` took longer than `seconds` (None for no limit) and was cancelled.
@@ -35,7 +34,6 @@ async def within(
     except StopIteration as stop:
         result: T = stop.value
         return result
-    before_wait()
     if seconds is None:
         return await _resume(work, paused_on)
     try:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 Run = Callable[..., Any]  # Any: the method's result
-"""Calls an async method for a blocking caller, as `Engine.wait` does."""
+"""Calls an async method for a blocking caller, as `Engine.run` does."""
 
 
 class SyncStream(Generic[T]):

@@ -19,7 +19,6 @@ from channels.exceptions import ChannelFull
 from channels.layers import BaseChannelLayer
 
 from cache.api import Cache
-from cache.backends.local.base import InProcessCache
 from cache.errors import CacheError, ConfigError, OverloadedError
 from cache.features.collections.handles import List, SortedSet
 from cache.features.drivers import Tasks
@@ -74,7 +73,7 @@ class Layer(BaseChannelLayer):
         self.group_expiry = group_expiry
         self.client_prefix = secrets.token_hex(8)
         root = SyncCache.shared(url, **options).cache
-        if not (root._runs_in_any_thread or isinstance(root, InProcessCache)):
+        if not root._runs_in_any_thread:
             raise ConfigError(
                 f"{type(root).__name__} belongs to one event loop, and Channels uses several; give the "
                 "layer a URL with cluster://siblings, client:// or local://"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from functools import partial
 from typing import Any  # Stored records mix types.
 
@@ -43,7 +42,7 @@ class Guard:
             await work()
 
     async def _probe(self, key: str) -> None:
-        with self._policy.probing(nullcontext()):
+        with self._policy.probing():
             await within(self._cache._peek_again(key, None), self._policy.settings.timeout)
 
     async def _counted(self, work: Work, seconds: float | None) -> Any:

@@ -109,9 +109,10 @@ class FutureWaiters(Generic[T]):
     def __init__(self, future: asyncio.Future[T]) -> None:
         self.future = future
         self._waiting: dict[asyncio.Future[None], None] = {}
-        future.add_done_callback(self._wake)
+        future.add_done_callback(self.wake)
 
-    def _wake(self, _: object) -> None:
+    def wake(self, _: object = None) -> None:
+        """Resume the waiters. A task may call this as its last step."""
         for waiter in self._waiting:
             if not waiter.done():
                 waiter.set_result(None)

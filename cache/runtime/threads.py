@@ -146,7 +146,10 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
     asyncio records one loop for each real thread. Under gevent, that may be the loop of another greenlet.
     """
-    loop = asyncio._get_running_loop()
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        return None
     if isinstance(loop, asyncio.BaseEventLoop) and thread_library() == "gevent":
         callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
         return loop if "run_forever" in callers else None

@@ -62,7 +62,9 @@ def parse_ttl(ttl: float | timedelta | str | None) -> float | None:
     """
     if ttl is None:
         return None
-    if isinstance(ttl, timedelta):
+    if type(ttl) is float:
+        seconds = ttl
+    elif isinstance(ttl, timedelta):
         seconds = ttl.total_seconds()
     elif isinstance(ttl, str):
         try:

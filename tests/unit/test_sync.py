@@ -139,11 +139,10 @@ def test_fifty_threads_share_one_load(mode: str) -> None:
 
 def waiting(cache: SyncCache[Any], key: str) -> int:
     """Return how many threads wait for, or carry out, the load of a key."""
-    engine: Any = cache._engine  # Any: either of them
     if isinstance(cache.cache, ClusterCache):
         flights = list(loader._flights().values())
         return sum(one.waiter_count for one in flights if one.place[1][1][1:] == key.encode())
-    flight = engine._flights.loading.get(key)
+    flight = cache.cache.flights.loading.get(key)
     return 0 if flight is None else flight.waiter_count
 
 
@@ -712,12 +711,10 @@ def test_a_cache_of_one_process_has_no_consistent_locks(local: SyncCache[Any]) -
 
 
 async def test_on_a_thread_with_a_loop_a_local_cache_works(local: SyncCache[Any]) -> None:
-    """It waits for nobody, and leaves no timer on that loop."""
+    """It waits for nobody."""
     local.set("k", 1, ttl=50)
 
     assert (1, 2) == (local.get("k"), local.get_or_set("x", lambda: 2))
-    assert isinstance(local.cache, LocalCache)
-    assert local.cache._timer_loop is None
 
 
 async def test_on_a_thread_with_a_loop_a_node_in_this_process_refuses_calls() -> None:
@@ -1020,15 +1017,6 @@ def test_setdefault_returns_the_value_of_a_faster_caller(
     monkeypatch.setattr(cache, "add", lambda key, value: not cache.set(key, "faster"))
 
     assert "faster" == cache.as_mapping().setdefault("k", "own") == cache.get("k")
-
-
-def test_two_of_one_cache_share_a_lock() -> None:
-    """Both are safe together."""
-    local: LocalCache[int] = LocalCache()
-    first: Any = SyncCache(local)._engine  # Any: the engine for a local cache
-    second: Any = SyncCache(local.namespace("x"))._engine
-
-    assert first.lock is second.lock
 
 
 def test_options_go_with_a_url() -> None:

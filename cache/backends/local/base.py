@@ -1,14 +1,11 @@
-"""`InProcessCache`: what `LocalCache` and `NullCache` share. Each feature is imported on its first use."""
+"""`InProcessCache`: the features of `LocalCache` beside its entries. Each is imported on its first use."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from cache.api import Cache, V, at_most
-from cache.backends.local.store import TooLargeError
 from cache.errors import ClosedError
 from cache.features.loads.flights import SingleFlight
 from cache.runtime.clock import Clock
@@ -30,8 +27,7 @@ if TYPE_CHECKING:
 class InProcessCache(Cache[V]):
     """A cache whose entries are objects of this process. Its locks and topics are in a private store."""
 
-    copies_values = False
-    """Whether each read returns a new object."""
+    _runs_in_any_thread = True
 
     def __init__(self, clock: Clock) -> None:
         self.flights: SingleFlight[V] = SingleFlight()
@@ -47,16 +43,6 @@ class InProcessCache(Cache[V]):
     def _check_open(self) -> None:
         if self._closed:
             raise ClosedError("this cache was closed")
-
-    @contextmanager
-    def _returning_unstored(self, min_ttl: float) -> Iterator[None]:
-        """Let a load succeed although its value is too large to store, unless `min_ttl` demands that."""
-        try:
-            yield
-        except TooLargeError as error:
-            self._unusable.count_unstorable(error)
-            if min_ttl == math.inf:
-                raise
 
     # -- locks and topics --------------------------------------------------------------------
 
@@ -151,6 +137,7 @@ class InProcessCache(Cache[V]):
         """Cancel loads, and discard entries, locks and topics. Idempotent."""
         with self._lock:
             self._closed = True
+            self.flights.fail_threads()
             if self._private is not None:
                 self._private.close()
         await self.flights.close()

@@ -20,23 +20,25 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, cast, overload
 
-from cache.api import CacheEntry, CacheStats, Conditions, V, key_filter
+from cache.api import CacheEntry, CacheStats, Conditions, SetOptions, V, key_filter
 from cache.backends.local.base import InProcessCache
 from cache.backends.local.eviction import POLICIES, USES_MAX, Entry
-from cache.backends.local.store import Held, Store
+from cache.backends.local.store import Held, Store, TooLargeError
 from cache.errors import ClosedError, CodecError, ConfigError, WrongTypeError
+from cache.features.drivers import driving_loop
 from cache.features.entries.numbers import add, check_numbers
 from cache.features.entries.options import condition_of, format_version, seconds_until
 from cache.features.loads.cached_factory import is_counted
-from cache.features.loads.flights import Factory, Flight, Loaded
+from cache.features.loads.flights import Factory, Flight, Loaded, run_factory
 from cache.features.sliding_window import Hits, Verdict, slide
 from cache.runtime.clock import Clock, SystemClock
 from cache.runtime.forks import watch
+from cache.runtime.threads import running_loop
 from cache.values.codec import check_key, check_value, encode_key, naming_key, require_plain
 from cache.values.durations import DEFAULT, Default, parse_ttl
 from cache.values.entries import ABSENT
 from cache.values.keys import K, Key, Ttl, check_keys, check_plain_key, check_tags
-from cache.values.sharing import REUSABLE, check_reusable, private_copy
+from cache.values.sharing import IMMUTABLE, REUSABLE, check_reusable, copier, private_copy
 
 if TYPE_CHECKING:
     from cache.backends.local.collections import LocalHome
@@ -91,6 +93,8 @@ class LocalCache(InProcessCache[V]):
         ConfigError: an argument is out of range.
     """
 
+    _store_type: type[Store[Any]] = Store  # Any: the values
+
     def __init__(
         self,
         *,
@@ -114,7 +118,7 @@ class LocalCache(InProcessCache[V]):
             raise ConfigError(f"jitter={jitter!r}: must be a share from 0 to 1")
         idle = _check_ttl("max_idle", max_idle)
         chosen = POLICIES[policy]()
-        self._store: Store[V] = Store(
+        self._store: Store[V] = self._store_type(
             chosen,
             rng=rng or Random(),
             max_entries=max_entries,
@@ -126,6 +130,7 @@ class LocalCache(InProcessCache[V]):
         self._ttl = _check_ttl("ttl", ttl)
         super().__init__(clock or SystemClock())
         self.copies_values = copy or strict
+        """Whether each read returns a new object."""
         self.copy_value: Callable[[V], V] = _round_trip(serializer) if strict else _deep_copy
         self._is_strict, self._serializer = strict, serializer
         self._monotonic = self._clock.monotonic
@@ -170,7 +175,7 @@ class LocalCache(InProcessCache[V]):
             return
         delay = 0.0 if self._store.is_due(now) else SWEEP_INTERVAL
         reference = weakref.ref(self)  # The timer must not keep an unclosed cache alive.
-        loop = self._timer_loop = asyncio._get_running_loop()
+        loop = self._timer_loop = running_loop()
         if loop is not None:
             self._timer = loop.call_later(delay, _sweep, reference, context=Context())
         elif isinstance(self._clock, SystemClock):
@@ -181,7 +186,7 @@ class LocalCache(InProcessCache[V]):
 
     def _on_timer(self) -> None:
         with self._lock:
-            if not self._closed and self._timer_loop is asyncio._get_running_loop():
+            if not self._closed and self._timer_loop is running_loop():
                 self._timer, self._sweep_at = None, -math.inf
                 self._now()
                 if self._home is not None:
@@ -200,11 +205,7 @@ class LocalCache(InProcessCache[V]):
         """Return the value of `key`, or `default`. The same as `get`, without a coroutine."""
         entry = self._lookup(key)
         # Only text takes the fast path: 1.0 and True would find the entry of 1, but are invalid keys.
-        if (
-            entry is None
-            or type(key) is not str
-            or (entry[1] != NEVER and entry[1] <= self._monotonic())
-        ):
+        if entry is None or type(key) is not str or NEVER != entry[1] <= self._monotonic():
             return self._get(key, default)
         if entry[3] != USES_MAX:
             with self._lock:
@@ -212,6 +213,23 @@ class LocalCache(InProcessCache[V]):
                     self._record(key)
         self._fast_hits += 1
         return entry[0]
+
+    @property
+    def read_here(self) -> Callable[..., object]:
+        """`get_nowait`, under the name that it has in the caches that may have to wait."""
+        return self.get_nowait
+
+    def _copy_of(self, key: Key, value: Any) -> object:  # Any: a V, unless a subclass has read it
+        """Keep the `copier` of a stored value, so that only its first copy examines it."""
+        if (known := self._store.copiers.get(key)) is not None and known[0] is value:
+            return known[1]()
+        if type(value) in IMMUTABLE:
+            return value
+        entry, copy, store = self._store.entries.get(key), copier(value), self._store
+        with self._lock:
+            if entry is not None and entry[0] is value and store.entries.get(key) is entry:
+                store.copiers[key] = value, copy
+        return copy()
 
     def _get(self, key: Key, default: object) -> object:
         with self._lock:
@@ -296,7 +314,7 @@ class LocalCache(InProcessCache[V]):
         if type(value) not in REUSABLE:
             check_reusable(value)
         kept = self._copy_in(key, value) if self.copies_values else value
-        self._store.put(key, kept, expires_at=expires_at, now=now, tags=tags)
+        self._store.put(key, kept, expires_at, now, tags)
         if self.flights.loading or self.flights.reserved is not None:
             self.flights.outdate(key)
         if self._timer is None and (expires_at != NEVER or self._has_max_idle):
@@ -310,7 +328,11 @@ class LocalCache(InProcessCache[V]):
         except CodecError as error:
             raise naming_key(key, error) from error
 
-    async def set(
+    async def set(self, key: Key, value: V, **options: Unpack[SetOptions]) -> bool:
+        """Store `value`, replacing the previous value, time to live and tags. See `Cache.set`."""
+        return self.set_nowait(key, value, **options)
+
+    def set_nowait(
         self,
         key: Key,
         value: V,
@@ -319,7 +341,7 @@ class LocalCache(InProcessCache[V]):
         tags: Iterable[str] = (),
         **conditions: Unpack[Conditions],
     ) -> bool:
-        """Store `value`, replacing the previous value, time to live and tags. See `Cache.set`."""
+        """Do what `set` does, without a coroutine."""
         if conditions:
             return self._set_if(key, value, ttl, tags, **conditions)
         with self._lock:
@@ -542,39 +564,53 @@ class LocalCache(InProcessCache[V]):
         min_ttl: float = 0.0,
     ) -> V:
         """Return the value of `key`. If it is absent, call `factory` and store the result."""
-        key = check_plain_key(key)
-        checked_tags = check_tags(tags)
+        key, checked = check_plain_key(key), check_tags(tags) if tags else ()
         seconds = self._ttl if isinstance(ttl, Default) else parse_ttl(ttl)
-        with self._lock:
-            now = self._now()
-            if min_ttl <= 0 or self._lasts(key, min_ttl, now):
-                store = self._store
-                entry = store.get(key, now) if is_counted(factory) else store.peek(key, now)
-                if entry is not None:
-                    return self._out(entry)
-
-        keep = partial(self._keep, key, ttl=seconds, tags=checked_tags, min_ttl=min_ttl)
-        value = await self.flights.run(
-            key, factory, keep, checked_tags, needs_new_load=min_ttl == math.inf
-        )
+        read = partial(self._usable, key, min_ttl, is_counted(factory))
+        keep, is_refresh = partial(self._keep, key, seconds, checked, min_ttl), min_ttl == math.inf
+        if driving_loop() is None:
+            run = partial(run_factory, factory)
+            found = self.flights.run_blocking(
+                key, run, keep, checked, read, needs_new_load=is_refresh
+            )
+            value = found.value
+        elif (entry := read()) is not None:
+            value = entry.value
+        else:
+            value = await self.flights.run(key, factory, keep, checked, needs_new_load=is_refresh)
         return self.copy_value(value) if self.copies_values else value
+
+    def _usable(self, key: Key, min_ttl: float, counts: bool) -> CacheEntry[V] | None:
+        """Return the stored object of `key` if it has `min_ttl` seconds left. None has `math.inf`."""
+        with self._lock:
+            now, store = self._now(), self._store
+            if min_ttl > 0 and not math.inf > min_ttl <= (store.ends_at(key, now) or now) - now:
+                return None
+            if (entry := store.get(key, now) if counts else store.peek(key, now)) is None:
+                return None
+            _check_plain(entry)
+            return CacheEntry(entry[0], entry[1] - now)
 
     def _keep(
         self,
         key: Key,
-        loaded: Loaded[V],
-        flight: Flight[V],
-        *,
         ttl: Ttl,
         tags: tuple[str, ...],
         min_ttl: float,
+        loaded: Loaded[V],
+        flight: Flight[V],
     ) -> None:
-        now = self._now()  # The load took a while.
-        expires_at = self._expires_at(ttl if isinstance(loaded.ttl, Default) else loaded.ttl, now)
-        all_tags = loaded._tags_with(tags)
-        if loaded.store and flight.may_keep(all_tags):
-            with self._returning_unstored(min_ttl):
-                self._put(key, loaded.value, expires_at, now, all_tags)
+        """Store a loaded value. One that is too large is only returned, unless `min_ttl` demands more."""
+        tags = loaded._tags_with(tags)
+        if loaded.store and flight.may_keep(tags) and not self._closed:
+            now = self._now()  # The load took a while.
+            ttl = ttl if isinstance(loaded.ttl, Default) else loaded.ttl
+            try:
+                self._put(key, loaded.value, self._expires_at(ttl, now), now, tags)
+            except TooLargeError as error:
+                self._unusable.count_unstorable(error)
+                if min_ttl == math.inf:
+                    raise
 
     async def _reserve(self, key: Key, tags: tuple[str, ...]) -> object:
         with self._lock:
@@ -585,11 +621,6 @@ class LocalCache(InProcessCache[V]):
     ) -> bool:
         with self._lock:
             return reservation.may_keep(tags) and await self.set(key, value, ttl=ttl, tags=tags)
-
-    def _lasts(self, key: Key, min_ttl: float, now: float) -> bool:
-        """Return whether `key` has at least `min_ttl` seconds left. Always False for `math.inf`."""
-        ends_at = self._store.ends_at(key, now)
-        return ends_at is not None and ends_at - now >= min_ttl and min_ttl != math.inf
 
     # -- collections -------------------------------------------------------------------------
 
@@ -751,7 +782,7 @@ class LocalCache(InProcessCache[V]):
             if not self._closed:
                 self._store.clear(self._monotonic())
             self._closed, self._home = True, None
-            if self._timer is not None and self._timer_loop in (None, asyncio._get_running_loop()):
+            if self._timer is not None and self._timer_loop in (None, running_loop()):
                 self._timer.cancel()
             self._timer = None
         await super().close()

@@ -148,12 +148,12 @@ class S3Fifo:
 
     def record(self, key: Key) -> None:
         """Count a use, up to `USES_MAX`."""
-        entry = self.entries[key]
-        if entry[3] != USES_MAX:
-            self._mark(key, entry, entry[3] + 1, in_main=entry[4])
+        value, expiry, weight, uses, in_main = self.entries[key]
+        if uses != USES_MAX:
+            self.entries[key] = (value, expiry, weight, uses + 1, in_main)
 
-    def _mark(self, key: Key, entry: Entry[Any], uses: int, *, in_main: bool) -> None:
-        self.entries[key] = (entry[0], entry[1], entry[2], uses, in_main)
+    def _put_in_main(self, key: Key, uses: int) -> None:
+        self.entries[key] = (*self.entries[key][:3], uses, True)
 
     def added(self, key: Key) -> None:
         """Add a ghost to the main queue, and an unknown key to the small one."""
@@ -164,7 +164,7 @@ class S3Fifo:
         elif in_main:
             self._gone_main -= 1
         if in_main:
-            self._mark(key, self.entries[key], 0, in_main=True)
+            self._put_in_main(key, 0)
 
     def removed(self, key: Key) -> None:
         """Mark the key's slot as empty. If many are empty, clean up a few."""
@@ -177,34 +177,31 @@ class S3Fifo:
 
     def evict(self) -> Key:
         """Return the first key without uses, from the small queue or the main queue."""
+        held = len(self.entries)
         while True:
             main = len(self._main) - self._gone_main
-            small = len(self.entries) - main
-            small_max = max(1, int(len(self.entries) * self._share))
+            small = held - main
+            small_max = int(held * self._share) or 1
             from_main = main > 0 and small <= small_max
             key = (self._main if from_main else self._small).popleft()
             if key in self._gone:
                 self._gone_main -= self._gone.pop(key)
                 continue
-            entry = self.entries[key]
-            uses = entry[3]
-            if not from_main:
-                self._adapt(small, small_max, promoted=uses > 0)
-                if uses == 0:
-                    self._ghosts.add(key, limit=len(self.entries))
+            uses = self.entries[key][3]
+            # If the queue is far too long, as after the first fill, its keys have had extra time.
+            if not from_main and small <= 1.1 * small_max + 1:
+                self._adapt(1.0 if uses else -SHARE_DECAY * small / held, held)
             if uses == 0:
+                if not from_main:
+                    self._ghosts.add(key, limit=held)
                 return key
-            self._mark(key, entry, uses - 1 if from_main else 0, in_main=True)
+            self._put_in_main(key, uses - 1 if from_main else 0)
             self._main.append(key)
 
-    def _adapt(self, small: int, small_max: int, *, promoted: bool) -> None:
+    def _adapt(self, steps: float, held: int) -> None:
         """Adjust the small queue's share after its head was promoted or evicted."""
-        if small > 1.1 * small_max + 1:
-            return  # The queue is far too long (after the first fill), so its keys had extra time.
-        held = len(self.entries)
-        step = SHARE_GROWTH / max(held, 1_000)
-        self._share += step if promoted else -step * SHARE_DECAY * small / held
-        self._share = min(max(self._share, SHARE_MIN), SHARE_MAX)
+        share = self._share + steps * SHARE_GROWTH / (held if held > 1_000 else 1_000)
+        self._share = SHARE_MIN if share < SHARE_MIN else SHARE_MAX if share > SHARE_MAX else share
 
     def clear(self) -> None:
         """Remove all keys and ghosts."""

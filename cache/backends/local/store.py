@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from cache.backends.local.eviction import Entry, Policy
+from cache.backends.local.eviction import USES_MAX, Entry, Policy
 from cache.errors import CodecError
 from cache.values.codec import encode_key
 from cache.values.keys import Key
@@ -35,8 +35,6 @@ V = TypeVar("V")
 
 SWEEP_MAX: Final = 256
 """Maximum keys examined in one sweep, which takes approximately 0.1 ms."""
-SHARED_WEIGHTS_MAX: Final = 1024
-"""Maximum distinct weights whose `int` object entries share. Sharing saves 32 bytes per entry."""
 STALE_MIN: Final = 1024
 """Number of outdated slots in the wheel up to which it is never rebuilt."""
 
@@ -63,7 +61,7 @@ def key_bytes(key: Key) -> int:
     Raises:
         CodecError: text that is not valid Unicode, or a number with too many digits.
     """
-    if isinstance(key, str) and key.isascii():
+    if type(key) is str and key.isascii():
         return len(key)
     return len(encode_key(key)) - 1  # without the tag
 
@@ -114,14 +112,12 @@ class Store(Generic[V]):
 
     __slots__ = (
         "_armed",
-        "_deadline",
         "_jitter",
         "_max_bytes",
         "_max_entries",
         "_max_idle",
         "_policy",
         "_rng",
-        "_shared_weights",
         "_tagged",
         "_tags",
         "_used_at",
@@ -130,6 +126,7 @@ class Store(Generic[V]):
         "_weigh",
         "_wheel",
         "changes",
+        "copiers",
         "deletes",
         "entries",
         "evictions",
@@ -158,8 +155,6 @@ class Store(Generic[V]):
         self._max_idle = max_idle
         self._jitter = jitter
         self._weigh = weigh
-        self._shared_weights: dict[int, int] = {}
-        self._deadline = (-math.inf, math.inf, math.inf)  # (now, ttl, their sum) of the last call
         self.hits = self.misses = self.sets = self.deletes = self.evictions = self.expired = 0
         self.entries: dict[Key, Entry[V]] = policy.entries
         self.changes: ChangeLog | None = None
@@ -174,6 +169,8 @@ class Store(Generic[V]):
         self._tags: dict[Key, tuple[str, ...]] = {}  # Tags by key, for keys that have any.
         self._tagged: dict[str, dict[Key, None]] = {}  # Keys by tag.
         self._versions: dict[Key, int] = {}  # only those that a caller has asked for
+        self.copiers: dict[Key, tuple[V, Callable[[], V]]] = {}
+        """A value and the function that copies it, from the first copy until the key changes."""
         self._used_at: dict[Key, float] = {}  # only with max_idle
         self._armed: dict[Key, int] = {}  # only with max_idle: each key's current bucket
 
@@ -194,9 +191,7 @@ class Store(Generic[V]):
             self.misses += 1
             return None
         self.hits += 1
-        self._policy.record(key)
-        if self._max_idle is not None:
-            self._used_at[key] = now
+        self.use(key, now)
         return entry
 
     def use(self, key: Key, now: float) -> None:
@@ -229,9 +224,7 @@ class Store(Generic[V]):
             return math.inf
         if self._jitter:
             return now + ttl * (1 - self._jitter * self._rng.random())
-        if self._deadline[0] != now or self._deadline[1] != ttl:
-            self._deadline = (now, ttl, now + ttl)  # Entries stored together share one float.
-        return self._deadline[2]
+        return now + ttl
 
     def shortest_lifetime(self, ttl: float) -> float:
         """Return the fewest seconds that the jitter and `max_idle` leave of `ttl`."""
@@ -253,7 +246,6 @@ class Store(Generic[V]):
         self,
         key: Key,
         value: V,
-        *,
         expires_at: float,
         now: float,
         tags: tuple[str, ...] = (),
@@ -272,33 +264,29 @@ class Store(Generic[V]):
         if old is not None and (old[1] <= now or self._max_idle is not None):
             old = self.peek(key, now)
         self.sets += 1
-        shared = self._shared_weights.get(weight) or self._shared(weight)
         if old is None:
-            entries[key] = (value, expires_at, shared, 0, False)
+            entries[key] = (value, expires_at, weight, 0, False)
             self.size_bytes += weight
             self._policy.added(key)
         else:
-            entries[key] = (value, expires_at, shared, old[3], old[4])
+            entries[key] = (value, expires_at, weight, old[3], old[4])
             self.size_bytes += weight - old[2]
-            self._policy.record(key)
-        if self._versions or self.changes:
+            if old[3] != USES_MAX:
+                self._policy.record(key)
+        if self._versions or self.changes or self.copiers:
             self._changed("created" if old is None else "updated", key, entries[key])
         if tags or self._tags:
             self._tag(key, tags)
         if expires_at != math.inf or self._max_idle is not None:
-            self._arm(key, expires_at, None if old is None else old[1], now)
+            self._arm(key, expires_at, math.inf if old is None else old[1], now)
         if len(entries) > self._max_entries or self.size_bytes > self._max_bytes:
             self._evict()
 
     def _changed(self, kind: EventKind, key: Key, entry: Entry[V]) -> None:
         self._versions.pop(key, None)
+        self.copiers.pop(key, None)
         if self.changes:
             self.changes.append(kind, key, entry[0], entry[2])
-
-    def _shared(self, weight: int) -> int:
-        if len(self._shared_weights) < SHARED_WEIGHTS_MAX:
-            self._shared_weights[weight] = weight
-        return weight
 
     def _evict(self) -> None:
         while len(self.entries) > self._max_entries or self.size_bytes > self._max_bytes:
@@ -371,21 +359,21 @@ class Store(Generic[V]):
         if self._max_idle is not None:
             del self._used_at[key]
             del self._armed[key]
-        if self._versions or self.changes:
+        if self._versions or self.changes or self.copiers:
             self._changed(kind, key, entry)
 
     # -- expiry ------------------------------------------------------------------------------
 
-    def _arm(self, key: Key, expires_at: float, expired_at: float | None, now: float) -> None:
+    def _arm(self, key: Key, expires_at: float, expired_at: float, now: float) -> None:
         """Put a key that was just used into the wheel, unless it is in the right bucket already."""
         if self._max_idle is not None:
             self._used_at[key] = now
             expires_at = min(expires_at, now + self._max_idle)
             self._push_armed(key, expires_at)
-        elif expires_at != math.inf:
-            second = int(expires_at) + 1
-            if expired_at is None or expired_at == math.inf or int(expired_at) + 1 != second:
-                self._wheel.push(key, second)
+        elif expires_at == math.inf or expired_at // 1 == expires_at // 1:
+            return
+        else:
+            self._wheel.push(key, int(expires_at) + 1)
         if self._wheel.count > 2 * len(self.entries) + STALE_MIN:
             self._rebuild_wheel()
 

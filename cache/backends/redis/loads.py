@@ -21,7 +21,6 @@ from typing import Any, Final, Self
 
 import msgpack
 
-from cache.backends.engines import run_factory
 from cache.backends.redis.layout import LEASE, Values, milliseconds
 from cache.backends.redis.scripts import BEGIN_LOAD, END_LOAD, RENEW_LOAD, Script
 from cache.backends.redis.server import Reply, Word
@@ -29,7 +28,7 @@ from cache.backends.redis.sessions import Session
 from cache.errors import CacheError, LoaderError
 from cache.features.drivers import Timer, drive, sleep
 from cache.features.loads.cached_factory import limit_of
-from cache.features.loads.flights import Factory, Loaded, ThreadFlight, load_value
+from cache.features.loads.flights import Factory, Loaded, ThreadFlight, load_value, run_factory
 from cache.features.loads.waits import current_waits
 from cache.values.keys import Key
 from cache.values.remote_errors import pack_error, unpack_error
@@ -243,9 +242,7 @@ async def share_load(
     except Exception:
         if earlier is None or not earlier.is_outdated or flights.is_closed:
             raise
-        if not (
-            earlier.done.is_set() if isinstance(earlier, ThreadFlight) else earlier.task.done()
-        ):
+        if not (earlier.has_ended if isinstance(earlier, ThreadFlight) else earlier.task.done()):
             raise
         is_doubtful = True
     else:

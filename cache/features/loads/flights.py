@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from cache.errors import CacheError, ClosedError
+from cache.features.drivers import driving_loop
 from cache.features.loads.waits import CURRENT, Waits
 from cache.runtime.asyncio_cleanup import FutureWaiters, cancel_and_wait
 from cache.runtime.forks import watch
@@ -48,7 +49,7 @@ class Loaded(Generic[V]):
 
     def _tags_with(self, given: tuple[str, ...]) -> tuple[str, ...]:
         """Return the tags given to `get_or_set` and the value's own, validated."""
-        return check_tags((*given, *check_tags(self.tags)))
+        return check_tags((*given, *check_tags(self.tags))) if given or self.tags != () else ()
 
 
 Factory = Callable[[], Awaitable[V | Loaded[V]] | V | Loaded[V]]
@@ -95,22 +96,30 @@ class Flight(Generic[V]):
 
     def may_keep(self, tags: Iterable[str]) -> bool:
         """Return whether the value may be stored: its key was not written, nor one of `tags` invalidated."""
-        return not self.is_outdated and not any(tag in self.invalidated for tag in tags)
+        return not self.is_outdated and self.invalidated.keys().isdisjoint(tags)
 
 
 class ThreadFlight(Flight[V]):
     """A load that one thread runs and other threads wait for."""
 
-    __slots__ = ("done", "error", "loaded")
+    __slots__ = ("done", "error", "has_ended", "loaded")
 
     def __init__(self, key: Key, tags: tuple[str, ...]) -> None:
         super().__init__(key, tags, None)
         self.waiter_count = 1
         self.has_begun = True
-        self.done = threading.Event()
+        self.has_ended = False
+        self.done: threading.Event | None = None
+        """The first thread that waits creates it, under the lock of the flights."""
         self.loaded: Loaded[V] | None = None
         self.error: Exception | None = None
         """With neither a result nor an error, the thread was interrupted and another one has to load."""
+
+    def end(self) -> None:
+        """Wake the waiting threads. No new one may be able to join."""
+        self.has_ended = True
+        if self.done is not None:
+            self.done.set()
 
 
 class SingleFlight(Generic[V]):
@@ -285,8 +294,9 @@ class SingleFlight(Generic[V]):
                         break
                     flight.waiter_count += 1
                     flight.has_late_caller = True
+                    done = flight.done = flight.done or threading.Event()
                 with flight.waits.awaited():
-                    flight.done.wait()
+                    done.wait()
                 if needs_new_load:
                     needs_new_load = False
                 elif flight.error is not None and not flight.waits.is_abandoned:
@@ -306,7 +316,7 @@ class SingleFlight(Generic[V]):
         finally:
             if own is not None:
                 self.detach(key, own)
-                own.done.set()
+                own.end()
         return loaded
 
     def _discard_dead(self) -> None:
@@ -333,6 +343,7 @@ class SingleFlight(Generic[V]):
                     if not self.is_closed:
                         self.detach(key, flight)  # The write in `keep` must not outdate this load.
                         keep(loaded, flight)
+                flight.waiters.wake()  # The task's own callback would take another turn.
                 return loaded.value
             finally:
                 self.detach(key, flight)
@@ -400,11 +411,20 @@ class SingleFlight(Generic[V]):
         for flight in tuple((self.reserved or {}).values()):
             flight.invalidated.update(gone)
 
+    def fail_threads(self) -> None:
+        """Outdate the loads of threads, and raise `ClosedError` in the threads that wait for them."""
+        with self.lock:
+            for key, flight in tuple(self.loading.items()):
+                if isinstance(flight, ThreadFlight):
+                    self.outdate(key)
+                    flight.error = ClosedError("the cache was closed during the load")
+                    flight.end()
+
     async def close(self) -> None:
         """Cancel every load and wait until those of this loop have ended; idempotent."""
         self.is_closed = True
         for task in self._tasks.copy():
-            if (loop := task.get_loop()) is not asyncio._get_running_loop():
+            if (loop := task.get_loop()) is not driving_loop():
                 self._tasks.pop(task, None)
                 with suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(task.cancel)
@@ -426,6 +446,18 @@ def check_factory(factory: F) -> F:
             "to store a value itself, use add"
         )
     return factory
+
+
+def run_factory(factory: Callable[[], Any]) -> Loaded[Any]:  # Any: values of every type
+    """Run a sync factory and return its result as `Loaded`. Raises `CacheError` for an async one."""
+    made = check_factory(factory)()
+    if isinstance(made, Loaded):
+        return made
+    if inspect.isawaitable(made):
+        if inspect.iscoroutine(made):
+            made.close()
+        raise CacheError("a factory of a SyncCache must not be async; use the async cache for it")
+    return Loaded(made)
 
 
 async def load_value(factory: Factory[V]) -> Loaded[V]:

@@ -13,9 +13,9 @@ Source: edge chasing, in "Distributed Deadlock Detection" (Chandy, Misra, Haas, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable
 from contextvars import Context, ContextVar, copy_context
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -28,6 +28,24 @@ MARKS_MAX: Final = 1024
 
 CURRENT: Final[ContextVar[Waits | None]] = ContextVar("cache.load", default=None)
 """The waits of the load that runs this code. Tasks that a load starts inherit it."""
+
+
+class Block:
+    """Calls `close` at the end of a `with` block. `contextmanager` would fail on frozen exceptions."""
+
+    __slots__ = ("close",)
+
+    def __init__(self, close: Callable[[], object]) -> None:
+        self.close = close
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+NO_WAIT: Final = Block(lambda: None)
 
 
 class Waits:
@@ -61,22 +79,20 @@ class Waits:
                 awaited = load._awaited.copy().values()
                 pending += [inner for inner in awaited if inner._starter is load._token]
 
-    def running(self) -> ExitStack[None]:
+    def running(self) -> Block:
         """Return a block whose waits belong to this load."""
-        block: ExitStack[None] = ExitStack()  # `contextmanager` fails on frozen exceptions.
-        block.callback(CURRENT.reset, CURRENT.set(self))
-        return block
+        return Block(partial(CURRENT.reset, CURRENT.set(self)))
 
-    def awaited(self) -> ExitStack[None]:
+    def awaited(self) -> Block:
         """Return a block in which the current load waits for this one. Raises `CacheError` for a cycle."""
-        block: ExitStack[None] = ExitStack()
-        if (waiter := CURRENT.get()) is not None:
-            # The wait is recorded before the search, so that one of two threads sees both waits.
-            waiter._awaited[block] = self
-            block.callback(waiter._awaited.pop, block)
-            if waiter in reachable([self]):
-                block.close()
-                raise self.cycle()
+        if (waiter := CURRENT.get()) is None:
+            return NO_WAIT
+        # The wait is recorded before the search, so that one of two threads sees both waits.
+        waiter._awaited[wait := object()] = self
+        block = Block(partial(waiter._awaited.pop, wait))
+        if waiter in reachable([self]):
+            block.close()
+            raise self.cycle()
         return block
 
     def marks(self) -> bytes:

@@ -170,7 +170,7 @@ def shapes() -> list[Callable[..., Any]]:
 
 
 @pytest.mark.parametrize("function", shapes(), ids=lambda function: function.__name__)
-def test_the_fast_path_binds_as_python_does(function: Callable[..., Any]) -> None:
+def test_arguments_bind_as_in_python(function: Callable[..., Any]) -> None:
     """Each way to call each shape: the same values, or the same refusal, as `inspect.Signature.bind`."""
     arguments = Arguments(function, "f")
     ways = itertools.product(range(4), [(), ("a",), ("b",), ("b", "c"), ("z",)])
@@ -179,11 +179,11 @@ def test_the_fast_path_binds_as_python_does(function: Callable[..., Any]) -> Non
         try:
             bound = arguments.signature.bind(*args, **kwargs)
         except TypeError:
-            with pytest.raises(TypeError, match=r"^f\(\): "):
-                arguments.bind(args, kwargs)
+            with pytest.raises(TypeError, match=r"^f\(\) "):
+                arguments.bind(*args, **kwargs)
         else:
             bound.apply_defaults()
-            assert tuple(bound.arguments.values()) == arguments.bind(args, kwargs)
+            assert tuple(bound.arguments.values()) == arguments.bind(*args, **kwargs)
 
 
 REFUSED: list[Any] = [object(), Pair(1, object()), [User(1)], {"a": User(1)}, 10**5000, print]
@@ -479,5 +479,5 @@ async def test_invalidate_rejects_a_short_call_that_lacks_an_argument_of_the_key
     """The caller may mean page 2, so the default page must not be removed instead."""
     read: Any = cached(CACHE, key=key)(order)  # Any: as above
 
-    with pytest.raises(TypeError, match="missing a required argument"):
+    with pytest.raises(TypeError, match="missing 1 required"):
         await read.invalidate(2)

@@ -115,6 +115,31 @@ async def test_async_callers_get_copies_on_every_path() -> None:
     assert len(results) == len(set(map(id, results)))
 
 
+def test_a_hit_shows_an_object_that_was_changed_and_stored_again() -> None:
+    store, rows = SyncCache.open("local://"), [[1]]
+    read = store.cached(key="k")(lambda: None)
+    store.set("k", rows)
+    assert [[1]] == read() == read()
+
+    rows.append([2])
+    store.set("k", rows)
+
+    assert read() == [[1], [2]]
+
+
+def test_each_copy_has_the_aliases_of_the_result() -> None:
+    rows = [1]
+    pair = (rows, "a")
+    read = returning({"pair": pair, "again": [pair], "model": Slotted(rows)})
+
+    results = [read() for _ in range(3)]
+
+    for one in results:
+        assert one["pair"] is one["again"][0]
+        assert one["pair"][0] is one["model"].rows
+    assert len({id(one["model"].rows) for one in results} - {id(rows)}) == 3
+
+
 def test_a_copy_keeps_cycles_and_objects_with_an_identity() -> None:
     value: list[object] = [make_dataclass("Pool", [], eq=False)()]
     value.append(value)
@@ -147,6 +172,10 @@ class SlottedResponse:
     def __init__(self) -> None:
         self.headers = SimpleNamespace(lines=[])
         self._cookies = SimpleNamespace(headers=self.headers)
+
+    @property
+    def cookies(self) -> SimpleNamespace:
+        return self._cookies
 
     def add_cookie(self, name: str) -> list[str]:
         self._cookies.headers.lines.append(name)
@@ -277,6 +306,7 @@ def test_each_waiting_thread_gets_its_own_error(monkeypatch: pytest.MonkeyPatch)
 
     def fail() -> None:
         flight: Any = local.flights.loading["k"]
+        flight.done = threading.Event()
         wait = flight.done.wait
 
         def join() -> None:
