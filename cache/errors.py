@@ -52,7 +52,7 @@ class CodecError(CacheError, ValueError):
 
 
 class TooLargeError(CodecError):
-    """A value or a run exceeds a limit of `AppConfig`, or an entry a local cache's `max_bytes`."""
+    """A value or a run exceeds a limit of `AppConfig`, or an entry exceeds `max_bytes` of `local://`."""
 
 
 class RemoteProtocolError(CacheError):

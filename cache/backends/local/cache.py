@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, Unpack, cast, ov
 from cache.api import CacheEntry, CacheStats, Conditions, SetOptions, V, key_filter
 from cache.backends.local.base import InProcessCache
 from cache.backends.local.eviction import POLICIES, USES_MAX, Entry
-from cache.backends.local.store import Held, Store, TooLargeError
-from cache.errors import ClosedError, CodecError, ConfigError, WrongTypeError
+from cache.backends.local.store import Held, Store
+from cache.errors import ClosedError, CodecError, ConfigError, TooLargeError, WrongTypeError
 from cache.features.drivers import driving_loop
 from cache.features.entries.numbers import add, check_numbers
 from cache.features.entries.options import condition_of, format_version, seconds_until

@@ -23,7 +23,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from cache.backends.local.eviction import USES_MAX, Entry, Policy
-from cache.errors import CodecError
+from cache.errors import TooLargeError
 from cache.values.codec import encode_key
 from cache.values.keys import Key
 
@@ -37,10 +37,6 @@ SWEEP_MAX: Final = 256
 """Maximum keys examined in one sweep, which takes approximately 0.1 ms."""
 STALE_MIN: Final = 1024
 """Number of outdated slots in the wheel up to which it is never rebuilt."""
-
-
-class TooLargeError(CodecError):
-    """An entry alone would exceed `max_bytes`."""
 
 
 class Held:
