@@ -14,7 +14,7 @@ from typing import Final
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import NO_LINGER
 from cache.cluster.transport.handshake import Handshake, HandshakeState
-from cache.cluster.transport.seals import PAYLOAD_BYTES_MAX, Opener, Sealer, seal_large
+from cache.cluster.transport.seals import PAYLOAD_BYTES_MAX, Opener, Sealer
 from cache.cluster.wire import frames
 from cache.cluster.wire.encoding import decode_reply
 from cache.cluster.wire.registry import Reply, Request
@@ -28,6 +28,8 @@ IDLE_SECONDS: Final = 0.005
 """Seconds without use after which a line first looks whether its member has closed it."""
 
 READ_BYTES: Final = 64 << 10
+LARGE_READ_BYTES: Final = 512 << 10
+"""The buffers of a response's first read, which must be cheap to allocate, and of its later ones."""
 
 _Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
@@ -59,6 +61,8 @@ class Line:
         self._sealer: Sealer | None = None
         self._opener: Opener | None = None
         self._request_id = 0
+        self._selector = _Selector()
+        self._selector.register(sock.fileno(), selectors.EVENT_READ)
 
     def __del__(self) -> None:
         self.socket.close()
@@ -91,7 +95,7 @@ class Line:
 
     def wake(self, now: float) -> None:
         """Prepare a line that has been idle. A write to a closed one would leave its outcome in doubt."""
-        while readable([self], 0):
+        while self._selector.select(0):
             self._read()
         if now - self.proven_at > PROOF_SECONDS:
             self._write(frames.encode_frame(frames.PING, 0, b""))
@@ -107,17 +111,26 @@ class Line:
 
     def receive(self) -> Reply:
         """Return the response to the last request, and skip those to earlier ones."""
+        size = READ_BYTES
         while True:
-            for kind, request_id, body in self._read():
+            for kind, request_id, body in self._read(size):
                 if request_id == self._request_id and kind == frames.REPLY:
                     return decode_reply(body)
+            size = LARGE_READ_BYTES
             if time.monotonic() >= self.deadline and not self._parser.held_bytes:
                 self._on_silence(self)  # A member without room for the request sends only pongs.
 
     def _write(self, data: bytes) -> None:
-        if (sealer := self._sealer) is not None:
-            is_small = len(data) <= PAYLOAD_BYTES_MAX
-            data = sealer.seal(data) + data if is_small else b"".join(seal_large(sealer, [data]))
+        if (sealer := self._sealer) is None:
+            self._send(data)
+        elif len(data) <= PAYLOAD_BYTES_MAX:
+            self._send(sealer.seal(data) + data)
+        else:  # The member verifies one record while this process seals the next.
+            for start in range(0, len(data), PAYLOAD_BYTES_MAX):
+                payload = memoryview(data)[start : start + PAYLOAD_BYTES_MAX]
+                self._send(sealer.seal(payload) + payload)
+
+    def _send(self, data: bytes) -> None:
         rest: bytes | memoryview = data
         while True:
             try:
@@ -127,10 +140,10 @@ class Line:
             except TimeoutError as error:
                 self._wait(error)
 
-    def _read(self) -> list[frames.Frame]:
+    def _read(self, size: int = READ_BYTES) -> list[frames.Frame]:
         while True:
             try:
-                data = self.socket.recv(READ_BYTES)
+                data = self.socket.recv(size)
             except TimeoutError as error:
                 self._wait(error)
                 continue

@@ -31,7 +31,7 @@ from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 
 PIECE_BYTES_MIN: Final = 4 << 10
-PIECE_BYTES_MAX: Final = 1 << 20
+PIECE_BYTES_MAX: Final = 2 << 20
 """The bounds of a message. It shrinks on a slow link, because the renewals of leases queue behind it."""
 
 TIMEOUT: Final = 10.0

@@ -35,13 +35,14 @@ LARGE_PAYLOAD_BYTES: Final = 2048
 """Smallest payload that enters the tag as a digest. From this size on, BLAKE3 is faster than BLAKE2b."""
 
 
-def _hash_record(running: hashlib.blake2b, length: bytes, payload: bytes | memoryview) -> bytes:
+def _hash_record(running: hashlib.blake2b, payload: bytes | memoryview) -> bytes:
     """Add a record to the hash of a stream, and return its tag.
 
     The length comes first, so that a digest cannot pass for a small payload.
     """
-    hashed = payload if len(payload) < LARGE_PAYLOAD_BYTES else blake3(payload).digest()
-    running.update(length + hashed)
+    size = len(payload)
+    hashed = payload if size < LARGE_PAYLOAD_BYTES else blake3(payload).digest()
+    running.update(size.to_bytes(LENGTH_BYTES) + hashed)
     return running.digest()
 
 
@@ -61,8 +62,7 @@ class Sealer:
 
     def seal(self, payload: bytes | memoryview, /) -> bytes:
         """Return the record header to send before `payload`."""
-        length = len(payload).to_bytes(LENGTH_BYTES, "big")
-        header = length + _hash_record(self._hash, length, payload)
+        header = HEADER.pack(len(payload), _hash_record(self._hash, payload))
         if self._outer is None:
             return header
         return self._outer.seal(header) + header + self._outer.seal(payload)
@@ -98,29 +98,27 @@ class Opener:
         Raises:
             RemoteProtocolError: a record is forged or malformed. The caller must close the stream.
         """
-        if self._partial:
-            self._partial += data
-            if len(self._partial) < self._needed:
+        view = memoryview(data)
+        if partial := self._partial:
+            partial += data
+            if len(partial) < self._needed:
                 return b""
-            data = bytes(self._partial)
-            self._partial = bytearray()
-        payloads: list[bytes] = []
-        start, size, needed = 0, len(data), HEADER_BYTES
+            view, self._partial = memoryview(partial), bytearray()
+        payloads: list[memoryview] = []
+        start, size, needed = 0, len(view), HEADER_BYTES
         while size - start >= HEADER_BYTES:
-            length, tag = HEADER.unpack_from(data, start)
+            length, tag = HEADER.unpack_from(view, start)
             if not 0 < length <= PAYLOAD_BYTES_MAX:
                 raise RemoteProtocolError(f"a record of {length} bytes in an authenticated stream")
             end = start + HEADER_BYTES + length
             if end > size:
                 needed = end - start
                 break
-            payload = data[start + HEADER_BYTES : end]
-            raw_length = data[start : start + LENGTH_BYTES]
-            if not hmac.compare_digest(tag, _hash_record(self._hash, raw_length, payload)):
+            payloads.append(payload := view[start + HEADER_BYTES : end])
+            if not hmac.compare_digest(tag, _hash_record(self._hash, payload)):
                 raise RemoteProtocolError("a record failed authentication")
-            payloads.append(payload)
             start = end
         if start < size:
-            self._partial += data[start:]
+            self._partial += view[start:]
             self._needed = needed
         return b"".join(payloads)

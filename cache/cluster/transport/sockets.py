@@ -13,7 +13,6 @@ import errno
 import os
 import socket
 import ssl
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -31,10 +30,6 @@ from cache.runtime.logs import GuardedLogger
 from cache.runtime.lookups import resolve, start_lookup
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
-
-with suppress(ImportError):  # Windows lacks these modules.
-    import fcntl
-    import termios
 
 logger = GuardedLogger(__name__)
 
@@ -407,15 +402,6 @@ def tune(tcp: socket.socket) -> None:
     if hasattr(socket, "TCP_KEEPIDLE"):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS // 4)
-
-
-def has_undelivered_bytes(stream: asyncio.Transport) -> bool:
-    """Return whether written bytes are unsent or unacknowledged. The kernel's bytes count only on Linux."""
-    if sys.platform == "linux" and (tcp := stream.get_extra_info("socket")) is not None:
-        with suppress(OSError, ValueError):  # The socket is already closed.
-            if any(fcntl.ioctl(tcp.fileno(), termios.TIOCOUTQ, bytes(4))):
-                return True
-    return stream.get_write_buffer_size() > 0
 
 
 async def serve_setting(

@@ -11,6 +11,7 @@ The parser checks a length as soon as its four bytes have arrived, and holds onl
 from __future__ import annotations
 
 import struct
+from io import BytesIO
 from typing import Final
 
 from cache.errors import RemoteProtocolError
@@ -52,32 +53,41 @@ class FrameParser:
         limit: largest length accepted. Assign to `limit` to change it for later frames.
     """
 
-    __slots__ = ("_needed", "_pieces", "held_bytes", "limit")
+    __slots__ = ("_body", "_head", "held_bytes", "limit")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop the incomplete frame."""
         self.held_bytes = 0
         """The bytes of the incomplete frame."""
-        self._pieces = bytearray()
-        self._needed = 0
+        self._head = b""
+        self._body = BytesIO()
+        """Its header, which may be incomplete, and its body. That grows in place, and leaves uncopied."""
 
     def feed(self, data: bytes) -> list[Frame]:
         """Take the next bytes of the stream and return the frames that are complete now.
-
-        Linear in the bytes fed, however they are cut: an incomplete frame grows in place.
 
         Raises:
             RemoteProtocolError: a length is over the limit or under the envelope; the parser is
                 of no use afterwards.
         """
         frames: list[Frame] = []
-        if self.held_bytes:
-            self._pieces += data
-            self.held_bytes += len(data)
-            if self.held_bytes < self._needed:
+        offset = 0
+        if self.held_bytes >= HEADER_BYTES:
+            length, kind, request_id = HEADER.unpack(self._head)
+            offset = LENGTH_BYTES + length - self.held_bytes
+            self.held_bytes += self._body.write(memoryview(data)[:offset])
+            if offset > len(data):
                 return frames
-            data = self._finish(frames)
-        offset, size = 0, len(data)
+            frames.append((kind, request_id, self._body.getvalue()))
+            self.clear()
+        elif self.held_bytes:
+            data = self._head + data
+            self.clear()
+        size = len(data)
         while size - offset >= HEADER_BYTES:
             length, kind, request_id = HEADER.unpack_from(data, offset)
             end = offset + LENGTH_BYTES + length
@@ -86,31 +96,15 @@ class FrameParser:
             frames.append((kind, request_id, data[offset + HEADER_BYTES : end]))
             offset = end
         if offset < size:
-            self._hold(data[offset:])
+            self._hold(memoryview(data)[offset:])
         return frames
 
-    def clear(self) -> None:
-        """Drop the incomplete frame."""
-        self._pieces, self.held_bytes = bytearray(), 0
-
-    def _hold(self, rest: bytes) -> None:
+    def _hold(self, rest: memoryview) -> None:
         """Keep the beginning of a frame."""
-        self._needed = LENGTH_BYTES
-        if len(rest) >= LENGTH_BYTES:
-            length = int.from_bytes(rest[:LENGTH_BYTES], "big")
-            if not ENVELOPE_BYTES <= length <= self.limit:
-                raise RemoteProtocolError(
-                    f"frame length {length} is outside {ENVELOPE_BYTES}..{self.limit}"
-                )
-            self._needed = HEADER_BYTES if len(rest) < HEADER_BYTES else LENGTH_BYTES + length
-        self._pieces, self.held_bytes = bytearray(rest), len(rest)
-
-    def _finish(self, frames: list[Frame]) -> bytes:
-        """Take a held frame's body straight from the buffer; return the bytes still to be cut."""
-        view, needed = memoryview(self._pieces), self._needed
-        self.clear()
-        if needed <= HEADER_BYTES:
-            return bytes(view)
-        _, kind, request_id = HEADER.unpack_from(view)
-        frames.append((kind, request_id, bytes(view[HEADER_BYTES:needed])))
-        return bytes(view[needed:])
+        length = int.from_bytes(rest[:LENGTH_BYTES], "big")
+        if len(rest) >= LENGTH_BYTES and not ENVELOPE_BYTES <= length <= self.limit:
+            raise RemoteProtocolError(
+                f"frame length {length} is outside {ENVELOPE_BYTES}..{self.limit}"
+            )
+        self._head, self.held_bytes = bytes(rest[:HEADER_BYTES]), len(rest)
+        self._body.write(rest[HEADER_BYTES:])

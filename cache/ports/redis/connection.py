@@ -22,7 +22,8 @@ from cache.cluster.transport.backlog import (
     SMALL_BYTES,
     within_descriptors,
 )
-from cache.cluster.transport.sockets import has_undelivered_bytes, tune
+from cache.cluster.transport.base import unacknowledged_bytes
+from cache.cluster.transport.sockets import tune
 from cache.cluster.transport.turns import COPIED_STEP_BYTES
 from cache.features.redis.replies import RESP2, Encoded, ErrorReply, Reply, encode, size_bytes
 from cache.ports.redis.client import Client, Shared
@@ -371,7 +372,8 @@ class RespConnection(asyncio.Protocol):
         A client that has its last reply, but whose kernel delays the ACK, still causes that delay.
         """
         may_send = self._at_end and not self._has_eof
-        return may_send and (self._keeps_sending or has_undelivered_bytes(self.stream))
+        undelivered = self.stream.get_write_buffer_size() + unacknowledged_bytes(self.stream)
+        return may_send and (self._keeps_sending or undelivered > 0)
 
     def _close_for_writing(self) -> None:
         """End the stream of replies, and discard further commands until the client closes.
