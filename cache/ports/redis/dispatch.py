@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Generator, Iterable
+from collections.abc import Collection, Coroutine, Generator, Iterable
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from types import CoroutineType, coroutine
 from typing import Any, Final
 
@@ -21,7 +22,7 @@ from cache.features.redis.command import RespCommand, find
 from cache.features.redis.replies import RESP2, CommandError, ErrorReply, Reply
 from cache.features.redis.values import WRONG_TYPE
 from cache.ports.redis.client import Client
-from cache.ports.redis.commands.shortcuts import SHORTCUTS
+from cache.ports.redis.commands.shortcuts import SHORTCUTS, get_each
 from cache.ports.redis.commands.table import TABLE
 from cache.ports.redis.commands.transactions import enqueue, run_alone
 from cache.ports.redis.running import as_reply, run_part
@@ -59,7 +60,7 @@ Waiting = Coroutine[Any, Any, Reply | Batch]  # Any: a coroutine's yield and sen
 
 
 def execute(
-    client: Client, words: list[bytes], following: Iterable[list[bytes]] = ()
+    client: Client, words: list[bytes], following: Collection[list[bytes]] = ()
 ) -> Reply | Batch | Waiting:
     """Execute a command, and maybe some `following` ones. Return a coroutine if it has to wait.
 
@@ -81,6 +82,12 @@ def execute(
             "RESET are allowed in this context"
         )
     client.command = command.name
+    if (
+        following
+        and command.name == "get"
+        and (replies := get_each(client, chain([words], following)))
+    ):
+        return Batch(replies)
     if (handler := SHORTCUTS.get(command.name, command.handler)) is not None:
         reply = handler(client, words)
         if type(reply) is CoroutineType and command.name in ("exec", "mget"):

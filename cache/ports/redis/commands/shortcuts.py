@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from cache.errors import CacheError
 from cache.features.redis.arguments import copy_options, timeout_of
 from cache.features.redis.command import CommandHandler, RespCommand
 from cache.features.redis.data import streams
 from cache.features.redis.data.table import COMMANDS
-from cache.features.redis.replies import Encoded, NullArray, Reply, Several
+from cache.features.redis.operations import PIPELINE_BYTES
+from cache.features.redis.replies import CommandError, Encoded, NullArray, Reply, Several, encode
 from cache.features.redis.values import WRONG_TYPE, as_text, text_of, to_key
 from cache.ports.redis.client import Client
 from cache.ports.redis.commands.transactions import run_alone
@@ -30,6 +33,21 @@ def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply
     """GET key; takes the map's own path for reads, which often needs no file and no task."""
     value = client.map.read_here(to_key(words[1]), ABSENT)
     return _get_elsewhere(client, words[1]) if value is UNKNOWN else _shown(value)
+
+
+def get_each(client: Client, commands: Iterable[list[bytes]]) -> list[bytes | int]:
+    """Return the encoded replies to the first commands, as long as each is a `GET` with a value at hand."""
+    replies: list[bytes | int] = []
+    read, protocol, room = client.map.read_here, client.protocol, PIPELINE_BYTES
+    with suppress(CacheError, CommandError):  # That command then runs alone, and reports its error.
+        for words in commands:
+            if len(words) != 2 or words[0].lower() != b"get" or room < 0:
+                break
+            if (value := read(to_key(words[1]), ABSENT)) is UNKNOWN:
+                break
+            replies.append(data := encode(_shown(value), protocol))
+            room -= len(data)
+    return replies
 
 
 async def _get_elsewhere(client: Client, key: bytes) -> Reply:
