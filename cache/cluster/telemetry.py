@@ -32,7 +32,7 @@ from cache.cluster.replication.messages import Replicate
 from cache.cluster.services import Services
 from cache.cluster.transport.messages import Traced
 from cache.cluster.transport.rpc import Handler, Peer
-from cache.cluster.wire.encoding import encode_message
+from cache.cluster.wire.messages import encode_message
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CacheError, CodecError, ConfigError
 from cache.features.backend import Backend

@@ -21,17 +21,17 @@ from cache.cluster.calls.messages import (
     SLOW,
     Attempt,
     Marks,
-    Raised,
     Read,
     Routes,
     Run,
     WatchMarks,
 )
-from cache.cluster.calls.operations import decode_result, encode_operation, error_of
-from cache.cluster.calls.router import ITEM_BYTES, Lane, Router
+from cache.cluster.calls.operations import decode_result
+from cache.cluster.calls.router import ITEM_BYTES, Router
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
 from cache.cluster.near.copies import NearCaches
+from cache.cluster.wire.messages import Failure, encode_message
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -91,7 +91,7 @@ class _Call:
         self.error: CacheError | None = None
         self.outcome: Any = _WAITING
         try:
-            self.body = encode_operation(operation)
+            self.body = encode_message(operation)
         except CodecError as error:
             self.outcome = error
 
@@ -101,8 +101,8 @@ class _Call:
             self.outcome = decode_result(self.operation, outcome)
         elif outcome == AGAIN:  # It may have run, and only its result found no room.
             self._doubt(sent_at)
-        elif isinstance(outcome, (Raised, CacheError)):
-            error = error_of(outcome) if isinstance(outcome, Raised) else outcome
+        elif isinstance(outcome, (Failure, CacheError)):
+            error = outcome.error() if isinstance(outcome, Failure) else outcome
             if isinstance(error, IndeterminateError) and not isinstance(error, ResultLostError):
                 self.error = error
                 self._doubt(sent_at)
@@ -287,11 +287,11 @@ class ClusterBackend(ABC):
                 if not await self.pause(lines, hint, began_at):
                     raise self.gave_up(errors[0] if errors else None, writes=False)
             reads, hint = self._reads(name, keys, left), None
-            requests = [(lane[0], read) for lane, (read, _) in reads.items()]
+            requests = [(address, read) for address, (read, _) in reads.items()]
             replies = await lines.exchange(requests, began_at + self._patience - self.monotonic())
-            for (lane, (_, indexes)), reply in zip(reads.items(), replies, strict=True):
+            for (address, (_, indexes)), reply in zip(reads.items(), replies, strict=True):
                 found = outcomes_of(reply, len(indexes))
-                hint = lane[0] if int in map(type, found) and MOVED in found else hint
+                hint = address if int in map(type, found) and MOVED in found else hint
                 for index, value in zip(indexes, found, strict=True):
                     values[index] = value
             if _SETTLED.issuperset(map(type, values)):
@@ -303,9 +303,9 @@ class ClusterBackend(ABC):
 
     def _reads(
         self, name: str, keys: list[Key], indexes: Sequence[int]
-    ) -> dict[Lane, tuple[Read, list[int]]]:
+    ) -> dict[Address, tuple[Read, list[int]]]:
         """Return the next request to each owner, with the indexes of its keys."""
-        reads: dict[Lane, tuple[Read, list[int]]] = {}
+        reads: dict[Address, tuple[Read, list[int]]] = {}
         if (router := self._router) is None:
             return reads
         known, room = router.targets.get(name, _NO_TARGETS).get, self._room
@@ -314,8 +314,8 @@ class ClusterBackend(ABC):
             target = (known(key) if type(key) is str else None) or router.target(name, key)
             if target is not None:
                 lane, partition, wire_key, size = target
-                read, some = reads.get(lane) or reads.setdefault(
-                    lane, (Read(*lane[1:], [], []), [])
+                read, some = reads.get(lane[0]) or reads.setdefault(
+                    lane[0], (Read(*lane[1:], [], []), [])
                 )
                 read.partitions.append(partition)
                 read.keys.append(wire_key)

@@ -10,21 +10,19 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
-from cache.cluster.calls.messages import Attempt, FetchRoutes, Raised, Ran, Read, Run, Values
+from cache.cluster.calls.messages import Attempt, FetchRoutes, Ran, Read, Run, Values
 from cache.cluster.calls.router import ITEM_BYTES, Target
 from cache.cluster.ids import Address
+from cache.cluster.transport.inbound import for_caller
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import (
     CacheError,
     ClosedError,
-    IndeterminateError,
     OperationTimeoutError,
     RemoteProtocolError,
 )
-from cache.runtime.logs import GuardedLogger
-
-logger = GuardedLogger(__name__)
 
 SILENCE: Final = 0.25
 """Seconds without a response after which a client asks others whether the member still belongs."""
@@ -36,7 +34,7 @@ _HERE: Final = Peer(None, None)
 
 Requests = Sequence[tuple[Address, Request]]
 
-Outcome = bytes | int | Raised | CacheError | None
+Outcome = bytes | int | Failure | CacheError | None
 """An item of `Values` or `Ran`, or the error of the whole request."""
 
 
@@ -275,14 +273,12 @@ class LoopLines:
             self._timer = self._timer or self._loop.call_later(SILENCE, self._check_silence, set())
 
     def _serve(self, bundle: _Bundle) -> None:
-        kind = type(bundle.request)
         try:
-            reply = self._handlers[kind](bundle.request, _HERE)
+            reply = self._handlers[type(bundle.request)](bundle.request, _HERE)
         except CacheError as error:
             reply = error
-        except Exception as error:
-            logger.exception("rpc.handler_failed request=%s", kind.__name__)
-            reply = IndeterminateError(f"internal error: {type(error).__name__}")
+        except Exception as error:  # noqa: BLE001  # The error becomes the response.
+            reply = for_caller(bundle.request, error)
         if isinstance(reply, asyncio.Future):
             timer = self._loop.call_later(bundle.timeout, lambda: bundle.settle(_timed_out()))
             reply.add_done_callback(lambda _: timer.cancel())

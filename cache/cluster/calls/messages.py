@@ -9,7 +9,7 @@ from msgspec import Meta
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.placement.messages import Partition
 from cache.cluster.placement.table import Number
-from cache.cluster.wire.messages import Seconds, WireMessage
+from cache.cluster.wire.messages import Failure, Seconds, WireMessage
 from cache.store.changes import Spot
 
 MOVED: Final = 0
@@ -53,17 +53,10 @@ class Run(WireMessage, frozen=True, tag=52):
     attempts: list[Attempt]
 
 
-class Raised(WireMessage, frozen=True):
-    """An error of `cache.errors`."""
-
-    kind: str
-    text: str
-
-
 class Ran(WireMessage, frozen=True, tag=53):
     """For each operation: its encoded result. All replicas in sync have what it has written or seen."""
 
-    outcomes: list[bytes | Code | Raised]
+    outcomes: list[bytes | Code | Failure]
 
 
 class WatchMarks(WireMessage, frozen=True, tag=54):

@@ -8,10 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cache import errors
-from cache.cluster.calls.messages import Raised
 from cache.cluster.wire.messages import exact_decoder
-from cache.errors import CacheError, CodecError, IndeterminateError
 from cache.features import all_keys, events, limits, locks, processors
 from cache.features.collections.operations import CollectionOperation
 from cache.features.entries import operations as entries
@@ -42,19 +39,9 @@ CallerOperation = (
     | CollectionOperation
 )
 
-TEXT_MAX: Final = 1000
-
 decode_operation: Final[Callable[[bytes], Operation[Any]]] = exact_decoder(  # Any: of every result
     msgspec.msgpack.Decoder(CallerOperation), "an operation"
 )
-
-
-def encode_operation(operation: Operation[Any]) -> bytes:
-    """Return the bytes of an operation, or raise `CodecError`."""
-    try:
-        return msgspec.msgpack.encode(operation)
-    except (TypeError, ValueError, OverflowError) as error:
-        raise CodecError(f"an argument cannot be sent: {error}") from error
 
 
 def decode_result(operation: Operation[R], encoded: bytes) -> R:
@@ -65,18 +52,3 @@ def decode_result(operation: Operation[R], encoded: bytes) -> R:
 @functools.cache
 def _decoder_of(kind: object) -> Callable[[bytes], Any]:  # Any: a value of that type
     return exact_decoder(msgspec.msgpack.Decoder(kind), "the result of this operation")
-
-
-def raised(error: CacheError) -> Raised:
-    """Return the wire form of an error."""
-    kind = next(one for one in type(error).__mro__ if one.__module__ == errors.__name__)
-    return Raised(kind.__name__, str(error)[:TEXT_MAX].encode(errors="replace").decode())
-
-
-def error_of(outcome: Raised) -> CacheError:
-    """Return the error that a member has sent."""
-    kind = getattr(errors, outcome.kind, None)
-    is_known = (
-        isinstance(kind, type) and issubclass(kind, CacheError) and kind is not errors.BatchError
-    )
-    return kind(outcome.text) if is_known and kind else IndeterminateError(outcome.text)

@@ -18,14 +18,13 @@ from cache.cluster.calls.messages import (
     SLOW,
     Attempt,
     Marks,
-    Raised,
     Ran,
     Read,
     Run,
     Values,
     WatchMarks,
 )
-from cache.cluster.calls.operations import TEXT_MAX, decode_operation, raised
+from cache.cluster.calls.operations import decode_operation
 from cache.cluster.calls.presence import CallerPresence
 from cache.cluster.config import ClusterConfig
 from cache.cluster.placement.service import Placement
@@ -34,6 +33,7 @@ from cache.cluster.replication.leads import Lead
 from cache.cluster.replication.messages import Call
 from cache.cluster.replication.service import Replication
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.messages import TEXT_MAX, Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
@@ -55,9 +55,9 @@ from cache.values.entries import UNKNOWN
 
 logger = GuardedLogger(__name__)
 
-Outcome = bytes | int | Raised
+Outcome = bytes | int | Failure
 
-_ABANDONED: Final = raised(
+_ABANDONED: Final = Failure.of(
     IndeterminateError("the partition moved before its backups had the write")
 )
 
@@ -72,25 +72,13 @@ class _Response:
         self.waits = 0
         self.future: asyncio.Future[Reply] | None = None
 
-
-class _Held:
-    """One outcome that waits for one partition."""
-
-    __slots__ = ("_index", "_response")
-
-    def __init__(self, response: _Response) -> None:
-        self._response, self._index = response, len(response.outcomes)
-        response.waits += 1
-
-    def confirm(self) -> None:
-        response = self._response
-        response.waits -= 1
-        if not response.waits and response.future is not None and not response.future.done():
-            response.future.set_result(Ran(response.outcomes))
-
-    def abandon(self) -> None:
-        self._response.outcomes[self._index] = _ABANDONED
-        self.confirm()
+    def release(self, index: int, *, is_confirmed: bool) -> None:
+        """End the wait of one outcome for one partition."""
+        if not is_confirmed:
+            self.outcomes[index] = _ABANDONED
+        self.waits -= 1
+        if not self.waits and self.future is not None and not self.future.done():
+            self.future.set_result(Ran(self.outcomes))
 
 
 class Server:
@@ -185,7 +173,7 @@ class Server:
             operation = decode_operation(body)
             leads = self._admit(operation, now)
         except CacheError as error:
-            return raised(error)
+            return Failure.of(error)
         if leads is None:
             return MOVED
         try:
@@ -198,13 +186,14 @@ class Server:
         except UnavailableError:
             outcome = MOVED
         except CacheError as error:
-            outcome = raised(error)
+            outcome = Failure.of(error)
         except Exception as error:  # The other operations of the message go on.
             logger.exception("call.failed operation=%s", type(operation).__name__)
-            outcome = raised(ResultLostError(f"internal error: {type(error).__name__}"))
+            outcome = Failure.of(ResultLostError(f"internal error: {type(error).__name__}"))
         for lead in leads:
             if lead.confirmed < lead.history.number:
-                lead.waiting.append((lead.history.number, _Held(response)))
+                lead.waiting.append((lead.history.number, response, len(response.outcomes)))
+                response.waits += 1
         return outcome
 
     def _admit(self, operation: Operation[Any], now: float) -> list[Lead] | None:

@@ -20,12 +20,10 @@ from cache.cluster.client.line import IDLE_SECONDS, PROOF_SECONDS, Line, readabl
 from cache.cluster.config import ClusterConfig
 from cache.cluster.credentials import Credentials
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
 from cache.cluster.transport.sockets import tune
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_message
-from cache.cluster.wire.messages import Failure
+from cache.cluster.wire.messages import Failure, encode_message
 from cache.cluster.wire.registry import Reply, Request
 from cache.errors import (
     CacheError,
@@ -122,7 +120,7 @@ class SocketLines(PlainLines):
             return self._lose(line, error)
         self._release(line)
         assert request is not None
-        return failure_to_exception(reply) if type(reply) is Failure else checked(request, reply)
+        return reply.error() if type(reply) is Failure else checked(request, reply)
 
     def _on_silence(self, line: Line) -> None:
         if type(line.request) in (Read, Run) and self._is_gone(line.address, line.deadline):

@@ -16,8 +16,7 @@ from cache.cluster.transport.base import NO_LINGER
 from cache.cluster.transport.handshake import Handshake, HandshakeState
 from cache.cluster.transport.seals import PAYLOAD_BYTES_MAX, Opener, Sealer
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import decode_reply
-from cache.cluster.wire.registry import Reply, Request
+from cache.cluster.wire.registry import Reply, Request, decode_reply
 from cache.errors import JoinRefusedError, OverloadedError
 from cache.runtime.threads import thread_library
 

@@ -8,11 +8,10 @@ from typing import Any, Final
 from msgspec.msgpack import Decoder
 
 from cache.cluster.calls.backend import ClusterBackend
-from cache.cluster.calls.messages import Raised
-from cache.cluster.calls.operations import decode_result, encode_operation, error_of
+from cache.cluster.calls.operations import decode_result
 from cache.cluster.errands.messages import EditRows, Execute, Executed, LoadRows, Outcomes, Row
 from cache.cluster.ids import Address
-from cache.cluster.wire.messages import exact_decoder
+from cache.cluster.wire.messages import Failure, encode_message, exact_decoder
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -77,7 +76,7 @@ class RemoteDatabase:
 
     async def edit(self, edits: Sequence[Operation[Any]]) -> list[Any]:  # Any: results or errors
         """Run edits of distinct keys, and return the result or the error of each."""
-        request = EditRows(self._name, [encode_operation(edit) for edit in edits])
+        request = EditRows(self._name, [encode_message(edit) for edit in edits])
         try:
             outcomes = await _ask(self._backend, request, edits[0].at, len(edits))
         finally:
@@ -120,7 +119,7 @@ async def _ask(
             seconds = began_at + backend.timeout + GRACE - backend.monotonic()
             reply = await lines.call(address, request, seconds)
             if isinstance(reply, Outcomes) and len(reply.outcomes) == count:
-                return [error_of(one) if isinstance(one, Raised) else one for one in reply.outcomes]
+                return [one.error() if isinstance(one, Failure) else one for one in reply.outcomes]
             if not isinstance(reply, CacheError):
                 raise RemoteProtocolError(f"{type(reply).__name__} is no response to this errand")
             may_repeat = isinstance(request, LoadRows) and isinstance(reply, IndeterminateError)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from cache.cluster.calls.messages import Raised
-from cache.cluster.wire.messages import WireMessage
+from cache.cluster.wire.messages import Failure, WireMessage
 
 
 class EditRows(WireMessage, frozen=True, tag=87):
@@ -36,7 +35,7 @@ class Execute(WireMessage, frozen=True, tag=89):
 class Outcomes(WireMessage, frozen=True, tag=90):
     """Encoded results, or errors."""
 
-    outcomes: list[bytes | Raised]
+    outcomes: list[bytes | Failure]
 
 
 Row = tuple[bytes | None, float | None, tuple[str, ...]]

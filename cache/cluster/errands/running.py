@@ -8,10 +8,11 @@ from typing import Any, get_args
 from msgspec.msgpack import encode
 
 from cache.backends.maps import Maps
-from cache.cluster.calls.operations import decode_operation, raised
+from cache.cluster.calls.operations import decode_operation
 from cache.cluster.errands.messages import EditRows, Execute, LoadRows, Outcomes
 from cache.cluster.maps import DistributedMap
 from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.wire.messages import Failure
 from cache.cluster.wire.registry import Reply
 from cache.errors import (
     CacheError,
@@ -57,7 +58,7 @@ class Errands:
             outcomes = [error] * len(edits)
         return Outcomes(
             [
-                raised(_for_caller(one)) if isinstance(one, CacheError) else encode(one)
+                Failure.of(_for_caller(one)) if isinstance(one, CacheError) else encode(one)
                 for one in outcomes
             ]
         )
@@ -72,7 +73,7 @@ class Errands:
         except ClosedError:
             raise
         except CacheError as error:
-            return Outcomes([raised(error)] * len(places))
+            return Outcomes([Failure.of(error)] * len(places))
         rows = (found[at] for at in places)
         return Outcomes(
             [encode((one.result and one.result.raw, one.ttl, one.tags)) for one in rows]
@@ -91,7 +92,7 @@ class Errands:
             result = await entries.execute(decode_key(message.key), message.function, *arguments)
         except Exception as error:  # noqa: BLE001  # The caller gets it.
             if isinstance(error, CacheError) and type(error).__module__ == CacheError.__module__:
-                return Outcomes([raised(_for_caller(error))])
+                return Outcomes([Failure.of(_for_caller(error))])
             return Outcomes([encode((pack_error(error), True))])
         return Outcomes([encode((encode_value(result), False))])
 

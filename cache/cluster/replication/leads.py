@@ -20,11 +20,8 @@ if TYPE_CHECKING:
 class Waiter(Protocol):
     """A response that is held back."""
 
-    def confirm(self) -> None:
-        """Take note that all replicas in sync have the record."""
-
-    def abandon(self) -> None:
-        """Take note that this member will not confirm the record."""
+    def release(self, index: int, *, is_confirmed: bool) -> None:
+        """Take note that all replicas in sync have the record of an outcome, or that they never will."""
 
 
 class BackupLink:
@@ -85,7 +82,8 @@ class Lead:
         """The last record that all required holders have."""
         self.until = -math.inf
         """The store's time until which this member may serve the partition."""
-        self.waiting: deque[tuple[int, Waiter]] = deque()
+        self.waiting: deque[tuple[int, Waiter, int]] = deque()
+        """The number of a record, a response, and the index of the outcome that waits for that record."""
 
     def advance(self) -> None:
         """Release what the required holders have confirmed."""
@@ -98,7 +96,8 @@ class Lead:
             self._shelf.cells.readable[self.partition] = self.until
         waiting = self.waiting
         while waiting and waiting[0][0] <= self.confirmed:
-            waiting.popleft()[1].confirm()
+            _, waiter, index = waiting.popleft()
+            waiter.release(index, is_confirmed=True)
 
     def end(self) -> None:
         """Stop owning the partition."""
@@ -111,4 +110,5 @@ class Lead:
     def abandon_waiters(self) -> None:
         """Have the calls that wait be repeated."""
         while self.waiting:
-            self.waiting.popleft()[1].abandon()
+            _, waiter, index = self.waiting.popleft()
+            waiter.release(index, is_confirmed=False)

@@ -36,8 +36,8 @@ import msgspec
 
 from cache.cluster.ids import parse_address
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection
-from cache.cluster.wire.encoding import decode_greeting, encode_message
-from cache.cluster.wire.messages import PROTOCOL_VERSION, exact_decoder
+from cache.cluster.wire.messages import PROTOCOL_VERSION, encode_message, exact_decoder
+from cache.cluster.wire.registry import decode_greeting
 from cache.errors import RemoteProtocolError
 
 NONCE_BYTES: Final = 16

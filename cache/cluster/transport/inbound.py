@@ -25,21 +25,28 @@ from cache.cluster.transport.backlog import (
     Backlog,
 )
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
-from cache.cluster.transport.failures import exception_to_failure
 from cache.cluster.transport.handshake import Handshake, HandshakeState
 from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.turns import COPIED_STEP_BYTES, SLICE_BYTES
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import decode_one_way, decode_request, encode_message
-from cache.cluster.wire.messages import (
-    CODE_CLOSED,
-    CODE_INDETERMINATE,
-    CODE_INTERNAL,
-    CODE_OVERLOADED,
-    Failure,
+from cache.cluster.wire.messages import Failure, encode_message
+from cache.cluster.wire.registry import Reply, decode_one_way, decode_request, fits_reserve
+from cache.errors import (
+    CacheError,
+    ClosedError,
+    CodecError,
+    ConfigError,
+    IndeterminateError,
+    NoQuorumError,
+    NotOwnerError,
+    OverloadedError,
+    RejectedError,
+    RemoteProtocolError,
+    ResultLostError,
+    StoreError,
+    UnavailableError,
+    WrongTypeError,
 )
-from cache.cluster.wire.registry import Reply, fits_reserve
-from cache.errors import CacheError, CodecError, RemoteProtocolError
 from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -49,6 +56,14 @@ STEP_BYTES: Final = 256
 
 ECHO_INTERVAL_MIN: Final = 5.0
 """Minimum seconds between two ECHO frames that follow pings."""
+
+_SEEN_AS: Final[Mapping[type[CacheError], type[CacheError]]] = {
+    **{kind: kind for kind in (NotOwnerError, NoQuorumError, OverloadedError, StoreError)},
+    **{kind: kind for kind in (ResultLostError, IndeterminateError, WrongTypeError, ClosedError)},
+    **dict.fromkeys((RemoteProtocolError, CodecError, ConfigError), RemoteProtocolError),
+    RejectedError: UnavailableError,
+}
+"""The first class that matches decides."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,18 +182,18 @@ class InboundConnection(Connection):
         handler = self._handlers.get(type(request))
         if handler is None:
             unserved = self.context.unserved(request, is_client=self.peer.member is None)
-            self._fail(request_id, exception_to_failure(unserved))
+            self._fail(request_id, unserved)
             return
         waiting, limit = self._waiting_count, self.context.limits.in_flight_max
         if waiting >= limit and not fits_reserve(request, waiting, limit):
             self.context.overloads.add()
             text = f"{waiting} requests of this peer wait here (limits.in_flight_max)"
-            self._fail(request_id, Failure(CODE_OVERLOADED, text))
+            self._fail(request_id, OverloadedError(text))
             return
         try:
             result = handler(request, self.peer)
         except Exception as error:  # noqa: BLE001 - the error becomes the reply
-            self._fail(request_id, self._describe(request, error))
+            self._fail(request_id, for_caller(request, error))
             return
         if isinstance(result, msgspec.Struct):
             self._reply(request_id, result, may_wait=True)
@@ -389,7 +404,7 @@ class InboundConnection(Connection):
         except RuntimeError:
             self._waiting_count -= 1
             _discard(result)
-            self._fail(request_id, Failure(CODE_CLOSED, "this member is closing"))
+            self._fail(request_id, ClosedError("this member is closing"))
         else:  # A task that is cancelled before its first step never awaits the handler.
             task.add_done_callback(lambda _: _discard(result))
 
@@ -403,25 +418,20 @@ class InboundConnection(Connection):
         if error is None:
             self._reply(request_id, future.result())
         else:
-            self._fail(request_id, self._describe(request, error))
+            self._fail(request_id, for_caller(request, error))
 
     async def _finish(self, request_id: int, request: object, result: Awaitable[Reply]) -> None:
         try:
             reply = await result
         except asyncio.CancelledError as error:
-            self._fail(request_id, self._describe(request, error))
+            self._fail(request_id, for_caller(request, error))
             raise
         except Exception as error:  # noqa: BLE001 - the root of a task
-            self._fail(request_id, self._describe(request, error))
+            self._fail(request_id, for_caller(request, error))
         else:
             self._reply(request_id, reply)
         finally:
             self._waiting_count -= 1
-
-    def _describe(self, request: object, error: BaseException) -> Failure:
-        if not isinstance(error, (CacheError, asyncio.CancelledError)):
-            logger.error("rpc.handler_failed request=%s", type(request).__name__, exc_info=error)
-        return exception_to_failure(error)
 
     def _reply(self, request_id: int, reply: Reply, *, may_wait: bool = False) -> None:
         if self.ended:
@@ -433,7 +443,7 @@ class InboundConnection(Connection):
                 raise CodecError(f"a reply is over limits.frame_bytes_max: {size} > {limit}")
         except CodecError as error:
             logger.exception("rpc.reply_failed reply=%s", type(reply).__name__)
-            self._fail(request_id, Failure(CODE_INTERNAL, str(error)[:200]))
+            self._fail(request_id, IndeterminateError(str(error)))
             return
         is_counted = self._is_client and size > SMALL_BYTES
         if is_counted and not self._admit_reply(request_id, reply, size, may_wait=may_wait):
@@ -456,13 +466,26 @@ class InboundConnection(Connection):
         else:
             self.context.overloads.add()
             text = "no buffer space for the reply (limits.send_buffer_bytes_max)"
-            self._fail(request_id, Failure(CODE_INDETERMINATE, text))
+            self._fail(request_id, IndeterminateError(text))
         return False
 
-    def _fail(self, request_id: int, failure: Failure) -> None:
+    def _fail(self, request_id: int, error: CacheError) -> None:
         self.context.failures.add()
         if not self.ended:
-            self.send(frames.REPLY, request_id, encode_message(failure))
+            self.send(frames.REPLY, request_id, encode_message(Failure.of(error)))
+
+
+def for_caller(request: object, error: BaseException) -> CacheError:
+    """Return a handler's error as its caller should see it: with the answer to "was it applied?".
+
+    The timeouts and connections of this member are not the caller's, and a foreign text may have user values.
+    """
+    for kind, seen_as in _SEEN_AS.items():
+        if isinstance(error, kind):
+            return seen_as(str(error))
+    if not isinstance(error, (CacheError, asyncio.CancelledError)):
+        logger.error("rpc.handler_failed request=%s", type(request).__name__, exc_info=error)
+    return IndeterminateError(f"internal error: {type(error).__name__}")
 
 
 def _discard(result: Awaitable[Reply]) -> None:

@@ -19,15 +19,13 @@ from typing import Final, NoReturn
 from cache.cluster.ids import Address
 from cache.cluster.transport.base import Transport, reset_stream
 from cache.cluster.transport.connection import Connection, ConnectionContext, Ending
-from cache.cluster.transport.failures import failure_to_exception
 from cache.cluster.transport.handshake import Handshake
 from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.transport.throughput import Throughput
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import decode_reply, encode_message
-from cache.cluster.wire.messages import Failure
-from cache.cluster.wire.registry import OneWayMessage, Reply, Request, fits_reserve
+from cache.cluster.wire.messages import Failure, encode_message
+from cache.cluster.wire.registry import OneWayMessage, Reply, Request, decode_reply, fits_reserve
 from cache.errors import (
     CacheError,
     CodecError,
@@ -314,7 +312,7 @@ class Link(Connection):
             if entry is None or entry[0].done():
                 self.context.late_replies.add()
             elif type(reply) is Failure:
-                entry[0].set_exception(failure_to_exception(reply))
+                entry[0].set_exception(reply.error())
             else:
                 entry[0].set_result(reply)
 

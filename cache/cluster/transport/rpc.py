@@ -28,8 +28,7 @@ from cache.cluster.transport.inbound import Handler, InboundConnection, OneWayHa
 from cache.cluster.transport.link import Link
 from cache.cluster.transport.messages import Hello, Traced
 from cache.cluster.transport.tunnel import relay
-from cache.cluster.wire.encoding import decode_request
-from cache.cluster.wire.registry import OneWayMessage, Reply, Request
+from cache.cluster.wire.registry import OneWayMessage, Reply, Request, decode_request
 from cache.errors import (
     CacheError,
     ClosedError,

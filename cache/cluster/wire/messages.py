@@ -1,4 +1,4 @@
-"""The shared parts of the stream protocol: the base class, field types and generic replies.
+"""The shared parts of the stream protocol: the base class, generic replies, and the conversion to bytes.
 
 Each feature defines its messages in its own `messages.py`, and `registry.py` collects them.
 
@@ -15,12 +15,16 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from cache.errors import RemoteProtocolError
+from cache import errors
+from cache.errors import CacheError, CodecError, IndeterminateError, RemoteProtocolError
 
 T = TypeVar("T")
 
 PROTOCOL_VERSION: Final = 6
 """Raise it with every change of the wire. A test pins the schema of each version."""
+
+TEXT_MAX: Final = 1000
+"""Characters of an error's text that are sent."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=86_400)]
 """A finite duration to wait."""
@@ -33,28 +37,27 @@ class WireMessage(
 
 
 class Failure(WireMessage, frozen=True, tag=10):
-    """Reply: the request failed. `code` is one of the `CODE_…` constants."""
+    """An error of `cache.errors`: the reply to a request, or the outcome of one of its operations."""
 
-    code: int
+    kind: str
     text: str
 
+    @classmethod
+    def of(cls, error: CacheError) -> Failure:
+        """Return the wire form of an error."""
+        kind = next(one for one in type(error).__mro__ if one.__module__ == errors.__name__)
+        return cls(kind.__name__, str(error)[:TEXT_MAX].encode(errors="replace").decode())
 
-CODE_INTERNAL: Final = 1
-CODE_NOT_OWNER: Final = 2
-CODE_NO_QUORUM: Final = 3
-CODE_OVERLOADED: Final = 4
-CODE_BAD_REQUEST: Final = 5
-CODE_CLOSED: Final = 6
-CODE_INDETERMINATE: Final = 7
-"""Applied here, but not confirmed by enough replicas. Retry with the same operation id."""
-CODE_TYPE: Final = 8
-"""The stored value has the wrong type for the operation (for example incr on text)."""
-CODE_STORE: Final = 140
-"""The store behind the map failed; nothing was applied."""
-CODE_RESULT_LOST: Final = 141
-"""An earlier attempt may have been applied, and its result is gone. Do not retry."""
-CODE_UNAVAILABLE: Final = 9
-"""Not applied: the deadline passed before it could start."""
+    def error(self) -> CacheError:
+        """Return the error. An unknown kind does not tell whether the request was applied."""
+        kind = getattr(errors, self.kind, None)
+        if (
+            isinstance(kind, type)
+            and issubclass(kind, CacheError)
+            and kind is not errors.BatchError
+        ):
+            return kind(self.text)
+        return IndeterminateError(self.text)
 
 
 class Done(WireMessage, frozen=True, tag=11):
@@ -70,6 +73,21 @@ _BAD_BYTES: Final = (
     RecursionError,
     MemoryError,
 )
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def encode_message(message: msgspec.Struct) -> bytes:
+    """Return the bytes of a message or an operation.
+
+    Raises:
+        CodecError: a field does not fit (an integer over 64 bits, text with lone surrogates).
+    """
+    try:
+        return _encode(message)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise CodecError(f"{type(message).__name__} cannot be encoded: {error}") from error
 
 
 def exact_decoder(decoder: msgspec.msgpack.Decoder[T], what: str) -> Callable[[bytes], T]:

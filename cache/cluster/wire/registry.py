@@ -5,6 +5,11 @@ A new message needs an unused tag and a place in one of these unions.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.msgpack import Decoder
+
 from cache.cluster.admission.messages import JoinVerdict, RequestApproval, ReviewJoins
 from cache.cluster.calls.messages import (
     FetchRoutes,
@@ -76,7 +81,7 @@ from cache.cluster.relay.messages import (
 )
 from cache.cluster.replication.messages import Reconcile, Replicate, Replicated, Written
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection, Traced
-from cache.cluster.wire.messages import Done, Failure
+from cache.cluster.wire.messages import Done, Failure, exact_decoder
 from cache.upgrades.messages import EndImport, ListDumps, Offer, ReadDump
 
 OneWayMessage = RaftEnvelope | ReplicaGone | LeaderElected | Nudge
@@ -109,6 +114,14 @@ Reply = (
 
 Greeting = Hello | Proof | Rejection | NoPlace
 """Messages of the handshake."""
+
+decode_request: Final[Callable[[bytes], Request]] = exact_decoder(Decoder(Request), "a request")
+decode_reply: Final[Callable[[bytes], Reply]] = exact_decoder(Decoder(Reply), "a reply")
+decode_one_way: Final[Callable[[bytes], OneWayMessage]] = exact_decoder(
+    Decoder(OneWayMessage), "a one-way message"
+)
+decode_greeting: Final[Callable[[bytes], Greeting]] = exact_decoder(Decoder(Greeting), "a greeting")
+"""Each raises `RemoteProtocolError` for whatever else a peer may send."""
 
 
 def fits_reserve(message: Request | OneWayMessage, pending: int, in_flight_max: int) -> bool:

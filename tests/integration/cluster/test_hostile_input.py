@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 import pytest
 
-from cache.cluster.calls.messages import FetchRoutes, Raised, Ran, Read, Run
+from cache.cluster.calls.messages import FetchRoutes, Ran, Read, Run
 from cache.cluster.client.messages import CallMap
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, parse_address
@@ -29,9 +29,8 @@ from cache.cluster.transport.handshake import (
 from cache.cluster.transport.messages import Rejection
 from cache.cluster.transport.seals import Sealer
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import decode_greeting, decode_reply, encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import CODE_BAD_REQUEST, CODE_NOT_OWNER, Failure
+from cache.cluster.wire.messages import Failure, encode_message
 from cache.cluster.wire.packets import (
     HEADER_BYTES,
     NUMBER_FIRST,
@@ -40,7 +39,7 @@ from cache.cluster.wire.packets import (
     PacketCodec,
     Ping,
 )
-from cache.cluster.wire.registry import Request
+from cache.cluster.wire.registry import Request, decode_greeting, decode_reply
 from cache.features.entries.operations import Edits, Put
 from cache.store.addresses import locate_in_cluster
 from tests.support.fuzz.mutate import packet_key, packet_mac
@@ -290,7 +289,7 @@ async def test_a_senseless_request_is_refused_and_its_connection_goes_on(
 
     failure = decode_reply(client.frames()[2][2])
     assert isinstance(failure, Failure)
-    assert failure.code in {CODE_BAD_REQUEST, CODE_NOT_OWNER}
+    assert failure.kind in {"RemoteProtocolError", "NotOwnerError"}
     assert not client.lost
     assert before == state_of(open_node)
 
@@ -323,7 +322,7 @@ async def test_a_senseless_operation_is_refused_beside_a_good_one(open_node, ope
 
     reply = decode_reply(client.frames()[2][2])
     assert isinstance(reply, Ran)
-    assert isinstance(reply.outcomes[0], Raised)
+    assert isinstance(reply.outcomes[0], Failure)
     assert "RemoteProtocolError" == reply.outcomes[0].kind
     assert ["good"] == [key async for key in open_node.map("users").scan()]
     assert "failed" not in caplog.text
@@ -509,7 +508,7 @@ async def test_a_reply_to_nobody_is_a_broken_protocol(node: Node) -> None:
     """The calling side asks; it does not answer."""
     peer = await greeted(node)
 
-    peer.write(encode_frame(frames.REPLY, 1, encode_message(Failure(1, "x"))))
+    peer.write(encode_frame(frames.REPLY, 1, encode_message(Failure("ClosedError", "x"))))
 
     await eventually(lambda: peer.lost)
     assert 1 == count(node, "rpc.malformed")

@@ -11,10 +11,11 @@ import msgspec
 from msgspec.structs import replace
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.calls.messages import Raised, Ran, Read, Run, WatchMarks
+from cache.cluster.calls.messages import Ran, Read, Run, WatchMarks
 from cache.cluster.calls.operations import CallerOperation
 from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.encoding import decode_reply, decode_request, encode_message
+from cache.cluster.wire.messages import Failure, encode_message
+from cache.cluster.wire.registry import decode_reply, decode_request
 from cache.errors import CacheError
 from cache.features.entries.operations import Get, Put
 from cache.store.addresses import locate_in_cluster, partition_of
@@ -83,7 +84,7 @@ class OperationTarget(_MemberTarget):
     def feed(self, data: bytes) -> str:
         (outcome,) = self.run(1, data) or [None]
         self.probe(data)
-        return f"{data[1:10]!r} {outcome.kind if isinstance(outcome, Raised) else type(outcome)}"
+        return f"{data[1:10]!r} {outcome.kind if isinstance(outcome, Failure) else type(outcome)}"
 
 
 class RequestTarget(_MemberTarget):

@@ -18,15 +18,16 @@ from cache.cluster.transport.inbound import InboundConnection, Peer
 from cache.cluster.transport.link import Link
 from cache.cluster.transport.seals import Opener, Sealer
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import (
+from cache.cluster.wire.frames import FrameParser, encode_frame
+from cache.cluster.wire.messages import Done
+from cache.cluster.wire.registry import (
+    Internal,
+    Reply,
     decode_greeting,
     decode_one_way,
     decode_reply,
     decode_request,
 )
-from cache.cluster.wire.frames import FrameParser, encode_frame
-from cache.cluster.wire.messages import Done
-from cache.cluster.wire.registry import Internal, Reply
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope

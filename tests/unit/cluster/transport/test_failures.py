@@ -6,8 +6,7 @@ import asyncio
 
 import pytest
 
-from cache.cluster.transport.failures import exception_to_failure, failure_to_exception
-from cache.cluster.wire import messages
+from cache.cluster.transport.inbound import for_caller
 from cache.cluster.wire.messages import Failure
 from cache.errors import (
     CacheError,
@@ -26,6 +25,10 @@ from cache.errors import (
 )
 
 
+def sent(error: BaseException) -> Failure:
+    return Failure.of(for_caller("a request", error))
+
+
 @pytest.mark.parametrize(
     "error_type",
     [
@@ -40,8 +43,8 @@ from cache.errors import (
     ],
 )
 def test_exception_arrives_as_itself(error_type: type[CacheError]) -> None:
-    """The mapping and its inverse agree for every exception that has a code."""
-    arrived = failure_to_exception(exception_to_failure(error_type("why")))
+    """The mapping and its inverse agree for every exception that keeps its class."""
+    arrived = sent(error_type("why")).error()
 
     assert type(arrived) is error_type
     assert str(arrived) == "why"
@@ -50,35 +53,32 @@ def test_exception_arrives_as_itself(error_type: type[CacheError]) -> None:
 @pytest.mark.parametrize("error_type", [OperationTimeoutError, ConnectionLostError])
 def test_unknown_outcome_stays_unknown(error_type: type[CacheError]) -> None:
     """A member that does not know whether its copies applied a write says so."""
-    arrived = failure_to_exception(exception_to_failure(error_type("x")))
+    arrived = sent(error_type("x")).error()
 
     assert type(arrived) is IndeterminateError
 
 
-def test_rejection_without_a_code_stays_a_rejection() -> None:
+def test_rejection_of_another_class_stays_a_rejection() -> None:
     """A request that was not applied must not be reported as indeterminate."""
-    assert isinstance(
-        failure_to_exception(exception_to_failure(NotLeaderError("x"))), RejectedError
-    )
+    assert isinstance(sent(NotLeaderError("x")).error(), RejectedError)
 
 
 @pytest.mark.parametrize("error", [ValueError("a user's value"), asyncio.CancelledError()])
 def test_foreign_exception_is_indeterminate_and_keeps_its_text_back(error: BaseException) -> None:
     """Only our own exceptions say what happened; other texts may hold user values."""
-    failure = exception_to_failure(error)
+    failure = sent(error)
 
-    assert failure.code == messages.CODE_INTERNAL
     assert "user" not in failure.text
-    assert type(failure_to_exception(failure)) is IndeterminateError
+    assert type(failure.error()) is IndeterminateError
 
 
-def test_unknown_code_is_indeterminate() -> None:
-    """A newer peer may use codes that this version does not know."""
-    assert type(failure_to_exception(Failure(9999, "new"))) is IndeterminateError
+def test_unknown_kind_is_indeterminate() -> None:
+    """A newer peer may use kinds that this version does not know."""
+    assert type(Failure("NewError", "new").error()) is IndeterminateError
 
 
 def test_text_is_cut_and_made_sendable() -> None:
     """Text is bounded and always encodable."""
-    failure = exception_to_failure(ClosedError("\ud800" + "x" * 100_000))
+    failure = sent(ClosedError("\ud800" + "x" * 100_000))
 
     assert len(failure.text.encode()) <= 1000

@@ -18,8 +18,8 @@ from cache.cluster.transport.handshake import (
     new_hello,
 )
 from cache.cluster.transport.messages import Hello, NoPlace, Proof, Rejection
-from cache.cluster.wire.encoding import decode_greeting, encode_message
-from cache.cluster.wire.messages import PROTOCOL_VERSION, Done
+from cache.cluster.wire.messages import PROTOCOL_VERSION, Done, encode_message
+from cache.cluster.wire.registry import decode_greeting
 from cache.errors import RemoteProtocolError
 
 KEY = derive_key("a common secret")

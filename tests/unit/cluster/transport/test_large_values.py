@@ -17,9 +17,8 @@ from cache.cluster.transport.connection import JOIN_BYTES_MAX, Connection, write
 from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import Link
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import HEADER, HEADER_BYTES, encode_frame
-from cache.cluster.wire.messages import Done
+from cache.cluster.wire.messages import Done, encode_message
 from cache.errors import CodecError, ConnectionLostError
 from tests.unit.cluster.transport.support import (
     GET,

@@ -7,7 +7,7 @@ import pytest
 from cache.cluster.transport.connection import Ending
 from cache.cluster.transport.rpc import KEEPALIVE_INTERVAL
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_message
+from cache.cluster.wire.messages import encode_message
 from cache.errors import ConnectionLostError, UnavailableError
 from tests.unit.cluster.transport.support import (
     GET,

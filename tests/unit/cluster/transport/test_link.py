@@ -18,9 +18,8 @@ from cache.cluster.transport.messages import Hello
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.transport.sockets import SocketTransport
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import PROTOCOL_VERSION, Done
+from cache.cluster.wire.messages import PROTOCOL_VERSION, Done, encode_message
 from cache.errors import (
     ConnectionLostError,
     JoinRefusedError,

@@ -15,9 +15,8 @@ from cache.cluster.transport.handshake import Side
 from cache.cluster.transport.link import SILENCE_AFTER_PING, SILENCE_BEFORE_PING
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import Done
+from cache.cluster.wire.messages import Done, encode_message
 from tests.unit.cluster.transport.support import (
     GET,
     Endpoint,

@@ -14,9 +14,8 @@ from cache.cluster.client.messages import Drain
 from cache.cluster.ids import Address
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import Done
+from cache.cluster.wire.messages import Done, encode_message
 from cache.errors import (
     CacheError,
     ClosedError,

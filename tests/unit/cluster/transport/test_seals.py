@@ -25,8 +25,8 @@ from cache.cluster.transport.seals import (
 )
 from cache.cluster.transport.turns import ROUND_STEPS, SLICE_BYTES
 from cache.cluster.wire import frames
-from cache.cluster.wire.encoding import encode_message
 from cache.cluster.wire.frames import encode_frame
+from cache.cluster.wire.messages import encode_message
 from cache.errors import CacheError, RemoteProtocolError
 from tests.unit.cluster.transport.support import (
     GET,

@@ -15,7 +15,8 @@ from cache.cluster.transport.handshake import (
     new_hello,
 )
 from cache.cluster.transport.messages import Hello, Proof
-from cache.cluster.wire.encoding import decode_greeting, encode_message
+from cache.cluster.wire.messages import encode_message
+from cache.cluster.wire.registry import decode_greeting
 
 Ring = str | tuple[str, ...] | None
 RINGS = st.lists(st.sampled_from("abcdefgh"), min_size=1, max_size=4, unique=True).map(tuple)

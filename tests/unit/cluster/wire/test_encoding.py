@@ -9,15 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.cluster.calls.messages import Raised, Ran, Read, Run, Values
+from cache.cluster.calls.messages import Ran, Read, Run, Values
 from cache.cluster.transport.messages import Hello
-from cache.cluster.wire.encoding import (
-    decode_greeting,
-    decode_reply,
-    decode_request,
-    encode_message,
-)
-from cache.cluster.wire.messages import Done
+from cache.cluster.wire.messages import Done, Failure, encode_message
+from cache.cluster.wire.registry import decode_greeting, decode_reply, decode_request
 from cache.errors import CodecError, RemoteProtocolError
 
 DECODERS: list[Callable[[bytes], object]] = [decode_request, decode_reply, decode_greeting]
@@ -32,7 +27,7 @@ def test_request_survives() -> None:
 
 def test_reply_with_nested_records_survives() -> None:
     """Records inside messages are typed too."""
-    reply = Ran([b"", 1, Raised("CodecError", "why")])
+    reply = Ran([b"", 1, Failure("CodecError", "why")])
 
     assert decode_reply(encode_message(reply)) == reply
 

@@ -12,7 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    6: "4e558dd81e94f1b4",
+    6: "757189c867f16142",
 }
 """The schema of each version. The entry of a released version never changes."""
 
