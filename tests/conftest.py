@@ -1,4 +1,4 @@
-"""Shared test set-up: Hypothesis settings, and markers that depend on a test's file.
+"""Shared test set-up: Hypothesis settings, markers that depend on a test's folder, and slices.
 
 Tests create their own nodes, clocks and networks.
 """
@@ -13,26 +13,24 @@ import shutil
 import signal
 import sys
 import zlib
-from pathlib import Path
+from collections import defaultdict
 
 import pytest
 from hypothesis import settings
 
 from tests.support.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 
-INTEGRATION = Path(__file__).parent / "integration"
-QUICK = {
-    INTEGRATION / name
-    for name in ("campaigns", "contract", "contract/features", "docs", "releases")
-}
-"""These folders mark their slow tests themselves."""
+QUICK = re.compile(r"tests/unit/|tests/integration/(campaigns|contract|docs|releases)/")
+"""These tests mark the slow ones among them. All others are slow, unless marked `sim` or `smoke`."""
 
-SLICED = re.compile(
-    r"tests/unit/cluster/(?!consistent|monitoring|storage)"  # One host uses these three, too.
-    r"|tests/integration/(consensus|discovery|faults|monitoring)/"
-    r"|tests/integration/cluster/(?!test_(formation|replication|crash|leave|join)\.py)"
+BASICS = re.compile(r"tests/integration/cluster/test_(formation|replication|crash|leave|join)\.py")
+"""The basic life of a cluster, which every slice has in full."""
+
+MEMBERS = re.compile(
+    r"tests/unit/cluster/(?!consistent|storage)"  # One host uses these two, too.
+    r"|tests/integration/(cluster|consensus|discovery|faults|monitoring)/"
 )
-"""The tests that `--share` thins out: those of members, apart from the basic life of a cluster."""
+"""The other tests of members. A slice has a share of each file."""
 
 # No deadline: machines that share their cores with others would fail at random. In CI the examples
 # are the same each time; a failing one prints the decorator that replays it.
@@ -55,36 +53,46 @@ def _logging_is_enabled() -> None:
     logging.disable(logging.NOTSET)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options that choose a slice."""
-    parser.addoption("--share", type=int, default=1, help="run one in N of the tests of members")
+def pytest_addoption(parser):
+    parser.addoption("--share", type=int, default=1, help="cut the costly tests into N slices")
     parser.addoption("--slice", type=int, default=0, help="which of the N slices to run")
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark tests by their folder, and skip Redis tests if redis-server is missing."""
-    _keep_slice(config, items)
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config, items):
+    """Mark the tests by their folder, let `-m` and `-k` select, and slice what remains."""
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
     redis_is_missing = shutil.which("redis-server") is None
     for item in items:
-        if INTEGRATION in item.path.parents and item.path.parent not in QUICK:
-            if not item.get_closest_marker("sim") and not item.get_closest_marker("smoke"):
-                item.add_marker(pytest.mark.slow)
-        if redis_is_missing and item.get_closest_marker("redis") is not None:
+        if not QUICK.match(item.nodeid) and not any(map(item.get_closest_marker, ("sim", "smoke"))):
+            item.add_marker(pytest.mark.slow)
+        if redis_is_missing and item.get_closest_marker("redis"):
             item.add_marker(no_redis)
+    yield
+    if (share := config.getoption("share")) > 1:
+        kept = _slice(items, share, config.getoption("slice"))
+        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+        items[:] = [item for item in items if item in kept]
 
 
-def _keep_slice(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests of the other slices. Only its name decides to which slice a test belongs."""
-    share, chosen = config.getoption("share"), config.getoption("slice")
-    others = {
-        item
-        for item in items
-        if SLICED.match(item.nodeid) and (zlib.crc32(item.nodeid.encode()) - chosen) % share
-    }
-    config.hook.pytest_deselected(items=list(others))
-    items[:] = [item for item in items if item not in others]
+def _slice(items, share, number):
+    """Return one in `share` of each group of tests, and at least one. Their names decide which."""
+    groups = defaultdict(list)
+    for item in sorted(items, key=lambda item: zlib.crc32(item.nodeid.encode())):
+        if not item.get_closest_marker("long"):
+            groups[_group(item)].append(item)
+    return {item for group in groups.values() for item in group[number % len(group) :: share]}
+
+
+def _group(item):
+    """Return the key that a test shares with the tests that may stand in for it."""
+    if BASICS.match(item.nodeid):
+        return item
+    if MEMBERS.match(item.nodeid):
+        return item.path
+    if item.get_closest_marker("slow") or item.get_closest_marker("sliced"):
+        return item.path, item.originalname
+    return item
 
 
 def pytest_collection_finish() -> None:

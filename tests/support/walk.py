@@ -1,4 +1,4 @@
-"""Counts the files and functions of the library that one operation passes: `./task walk`.
+"""Counts the files and functions of the library that one operation passes: `python -m tests.support.walk`.
 
 The operation runs in the simulator, on all members that take part. It is repeated, and only functions that
 every repetition passes count, which leaves out gossip and first-use work. Comprehensions do not count.
@@ -53,7 +53,7 @@ async def walk(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="./task walk --", description=__doc__)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--list", action="store_true", help="name each function")
     options = parser.parse_args()
 

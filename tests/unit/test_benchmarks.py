@@ -23,7 +23,7 @@ sys.exit(runner.main())
 """
 
 
-@pytest.mark.smoke
+@pytest.mark.slow
 def test_a_wrong_result_fails_its_row_and_the_others_reach_the_page(tmp_path):
     page, published = tmp_path / "page.md", tmp_path / "results.json"
     page.write_text("before\n<!-- generated -->\nold\n<!-- /generated -->\nafter\n")

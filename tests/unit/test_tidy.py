@@ -467,7 +467,6 @@ def _problems(*, in_tests: bool) -> Mapping[Rule, list[str]]:
 # -- tests ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("rule", LIBRARY_RULES, ids=lambda rule: rule.__name__)
 def test_library_keeps_the_rule(rule: Rule) -> None:
     """The rules of the style that a machine can check."""
@@ -476,7 +475,6 @@ def test_library_keeps_the_rule(rule: Rule) -> None:
     assert not problems, "\n" + "\n".join(problems)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("rule", TEST_RULES, ids=lambda rule: rule.__name__)
 def test_tests_keep_the_rule(rule: Rule) -> None:
     """Tests never sleep, their functions are short, and their docstrings name their subject."""
@@ -511,7 +509,6 @@ def test_rule_reports_a_planted_violation(rule: Rule, name: str, text: str) -> N
     assert list(rule(Source(name, text)))
 
 
-@pytest.mark.smoke
 def test_imports_form_no_circle() -> None:
     check_import_circles(LIBRARY)
 
@@ -523,7 +520,6 @@ def test_a_planted_import_circle_is_reported() -> None:
         check_import_circles({name: Source(name, text) for name, text in texts.items()})
 
 
-@pytest.mark.smoke
 def test_public_classes_of_the_cluster_have_unique_names() -> None:
     names = Counter(
         node.name

@@ -23,6 +23,7 @@ SEEDS = 4
 """Runs of each schedule. Not every order of calls shows that its mechanism is missing."""
 
 
+@pytest.mark.sliced
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCHEDULES.glob("*.faults")))
 def test_schedule(name: str) -> None:
     schedule = parse((SCHEDULES / f"{name}.faults").read_text())
@@ -33,6 +34,7 @@ def test_schedule(name: str) -> None:
         assert result.faults
 
 
+@pytest.mark.slow
 def test_random_faults_break_no_invariant() -> None:
     results = [run_seed(MAPS, seed) for seed in range(16)]
 
@@ -52,6 +54,7 @@ def test_the_stores_of_a_run_are_freed() -> None:
     assert len(apsw.connections()) <= before
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_in_every_process(tmp_path: Path) -> None:
     def traces(hash_seed: str) -> list[str]:
         command = [

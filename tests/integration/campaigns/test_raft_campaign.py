@@ -19,7 +19,7 @@ from tests.support.simulations.raft.world import Links, World
 
 @pytest.mark.slow
 def test_random_faults_break_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    """The whole campaign is `task sim-raft`."""
+    """The whole campaign is part of `./task sim`."""
     assert 0 == main(["--load", "raft", "--seeds", "12", "--stop"]), capsys.readouterr().out
 
 

@@ -10,6 +10,7 @@ from tests.support.simulations.small_worlds.schedules import SHAPES, every
 SLICE = 5
 
 
+@pytest.mark.sliced
 @pytest.mark.sim
 @pytest.mark.parametrize("shape", SHAPES)
 def test_small_worlds_keep_the_invariants(shape: str) -> None:

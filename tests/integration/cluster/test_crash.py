@@ -47,7 +47,6 @@ async def test_a_second_crash_after_copies_are_restored_loses_nothing(
     assert await cluster.member(2).map("users").get_many(list(KEYS)) == KEYS
 
 
-@pytest.mark.smoke
 @cluster_test(size=3, replica_count=2)
 async def test_a_restarted_member_comes_back_empty_and_is_filled(cluster: TestCluster) -> None:
     """A quick restart on the same address is another life, not a copy."""
@@ -75,7 +74,6 @@ async def test_a_deleted_key_stays_deleted_when_its_owner_dies(cluster: TestClus
     assert await users.get_many(list(KEYS)) == {}
 
 
-@pytest.mark.smoke
 @cluster_test("simulated", "processes", size=3, replica_count=2)
 async def test_a_frozen_member_is_replaced_and_comes_back(cluster: TestCluster) -> None:
     """A stopped process accepts connections but answers nothing; SWIM notices, then it refutes."""

@@ -10,7 +10,6 @@ from cache.testing import TestCluster, cluster_test
 KEYS = {f"key-{number}": number for number in range(1000)}
 
 
-@pytest.mark.smoke
 @cluster_test(size=2, replica_count=2)
 async def test_a_join_under_load_fails_no_read(cluster: TestCluster) -> None:
     """Reads and writes go on throughout; afterwards the newcomer owns a third and reads it all."""

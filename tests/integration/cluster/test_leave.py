@@ -2,14 +2,11 @@
 
 import asyncio
 
-import pytest
-
 from cache.testing import cluster_test
 
 KEYS = {f"key-{number}": number for number in range(1000)}
 
 
-@pytest.mark.smoke
 @cluster_test(size=3, replica_count=1)
 async def test_a_leave_with_one_copy_loses_nothing(cluster):
     await cluster.member(0).map("users").set_many(KEYS)

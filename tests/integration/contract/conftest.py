@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -49,6 +49,9 @@ class Subject:
 
 
 Maker = Callable[[], AbstractAsyncContextManager[Subject]]
+
+PARTITIONS: Final = 6
+"""Two for each of three members. Making their shards takes most of the time of a test."""
 
 
 @asynccontextmanager
@@ -101,7 +104,9 @@ async def members(count: int, environment: Environment | None = None) -> AsyncIt
     try:
         for _ in range(count):
             peers = [node.address for node in nodes]
-            config = ClusterConfig.local(bind="127.0.0.1:0", peers=peers, partition_count=16)
+            config = ClusterConfig.local(
+                bind="127.0.0.1:0", peers=peers, partition_count=PARTITIONS
+            )
             nodes.append(Node(config, environment=environment))
             await nodes[-1].start()
         # A migration may overtake a load, which the contract allows.
@@ -151,7 +156,7 @@ async def opened_local() -> AsyncIterator[Subject]:
 
 
 def opened_cluster(clock: SystemClock) -> ClusterCache[Any]:
-    config = ClusterConfig.local(partition_count=16, leave_timeout=0.5)
+    config = ClusterConfig.local(partition_count=PARTITIONS, leave_timeout=0.5)
     return ClusterCache(config, "contract", environment=replace(system_environment(), clock=clock))
 
 
@@ -277,6 +282,14 @@ KEEPING: Final[Mapping[str, Maker]] = {
 EVERY: Final[Mapping[str, Maker]] = {**KEEPING, "null": null}
 
 
+def variants(names: Iterable[str]) -> list[Any]:
+    """Return a fixture's parameters. Stores and members take a while to start, so those are sliced."""
+    return [
+        pytest.param(name, marks=[pytest.mark.sliced] if "map" in name or "host" in name else [])
+        for name in sorted(names)
+    ]
+
+
 def subject_of(request: pytest.FixtureRequest) -> AbstractAsyncContextManager[Subject]:
     if request.param in EVERY:
         return EVERY[request.param]()
@@ -285,7 +298,7 @@ def subject_of(request: pytest.FixtureRequest) -> AbstractAsyncContextManager[Su
     return made
 
 
-@pytest.fixture(params=sorted({**KEEPING, **ON_SERVERS}))
+@pytest.fixture(params=variants({**KEEPING, **ON_SERVERS}))
 async def keeping(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
     """Each cache that stores values."""
     async with subject_of(request) as subject:
@@ -293,7 +306,7 @@ async def keeping(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
 
 
 @pytest.fixture(
-    params=sorted(
+    params=variants(
         name
         for name in {**KEEPING, **ON_SERVERS}
         if not name.endswith(("through a client", "of three members"))
@@ -305,7 +318,7 @@ async def holding(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
         yield subject
 
 
-@pytest.fixture(params=sorted({**EVERY, **ON_SERVERS}))
+@pytest.fixture(params=variants({**EVERY, **ON_SERVERS}))
 async def every(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
     """Each cache, including `NullCache`."""
     test = request.function.__name__

@@ -58,7 +58,12 @@ async def node() -> AsyncIterator[Node]:
         yield started
 
 
-@pytest.fixture(params=["member", "blocking", "client", "near cache", "redis"])
+@pytest.fixture(
+    params=[
+        pytest.param(name, marks=pytest.mark.sliced)
+        for name in ("member", "blocking", "client", "near cache", "redis")
+    ]
+)
 async def cache(
     request: pytest.FixtureRequest, serializer: Serializer
 ) -> AsyncIterator[Cache[Any]]:

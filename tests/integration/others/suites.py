@@ -1,7 +1,7 @@
 """Fetches the test suites of other projects, and runs them in a process of their own.
 
 Projects come as pinned source archives from the index that pip is configured for. They stay in `.others/`,
-which git ignores. `./task test-others` runs this folder, and `./task test` does not collect them.
+which git ignores.
 """
 
 from __future__ import annotations

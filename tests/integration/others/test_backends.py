@@ -98,6 +98,7 @@ def on_redis(project: str) -> Outcomes:
 TARGETS: Final = {"host": on_host, "cluster": on_cluster, "redis": on_redis}
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("target", list(TARGETS)[: 2 + ("COMPARE_WITH_REDIS" in os.environ)])
 def test_the_backends_pass_the_suites_of_their_frameworks(target: str) -> None:
     with ThreadPoolExecutor(len(SUITES)) as pool:  # The suites sleep most of the time.

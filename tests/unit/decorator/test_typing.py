@@ -1,12 +1,17 @@
-"""Static types of the decorator. mypy (`./task check`) checks these assertions, not the test run.
+"""Static types of the decorator. The first test has mypy check the assertions of this file.
 
 A line that must not pass has a `type: ignore`: mypy reports one that is not needed.
 """
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_type
+
+import pytest
 
 from cache.decorator import BlockingCached, Cached, CacheInfo, cached
 from cache.features.loads.flights import Loaded
@@ -64,6 +69,16 @@ class Users:
     @cached(BLOCKING)
     def blocking_of_class(cls, name: str) -> int:
         return len(name)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_mypy_accepts_this_file(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+    options = ["--follow-imports=silent", f"--cache-dir={tmp_path}"]
+
+    subprocess.run(
+        [sys.executable, "-m", "mypy", *options, __file__], cwd=pytestconfig.rootpath, check=True
+    )
 
 
 async def test_results_keep_their_types() -> None:

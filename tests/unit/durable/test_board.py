@@ -147,6 +147,7 @@ def test_a_cut_message_is_marked(app):
     simulate(app, scenario)
 
 
+@pytest.mark.slow
 def test_a_schedule_keeps_the_time_of_a_run_that_was_removed():
     app, ticks = App("local://", AppConfig(keep_keyed=3600)), []
 

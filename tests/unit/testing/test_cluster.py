@@ -90,6 +90,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
     assert outcome(1) == outcome(1)
 
 
+@pytest.mark.slow
 def test_different_seeds_give_different_traces() -> None:
     """Otherwise a campaign of seeds would be one run."""
     traces = {outcome(seed).split()[0] for seed in range(1, 4)}
@@ -266,6 +267,7 @@ def test_a_wait_lasts_as_long_as_it_was_given() -> None:
     simulate(scenario, size=1)
 
 
+@pytest.mark.slow
 def test_a_cut_off_member_keeps_the_cluster_from_converging() -> None:
     """Convergence is agreement of all members, not of most."""
 

@@ -12,7 +12,7 @@ from tests.integration.contract.conftest import members
 URLS = {
     "local": "local://",
     "host": "cluster://siblings/features?directory={folder}",
-    "member": "cluster://127.0.0.1:0/features?preset=local&partitions=16&leave_timeout=0.5",
+    "member": "cluster://127.0.0.1:0/features?preset=local&partitions=6&leave_timeout=0.5",
     "one of three": None,
     "client": "client://{seed}/features",
 }
@@ -56,7 +56,11 @@ def seed():
         serving.result()
 
 
-@pytest.fixture(params=URLS)
+@pytest.fixture(
+    params=[
+        pytest.param(name, marks=[] if name == "local" else pytest.mark.sliced) for name in URLS
+    ]
+)
 def backend(request):
     return request.param
 

@@ -29,6 +29,7 @@ from cache.values.serializers import SignedPickle
 KEYS = st.one_of(st.text().filter(str.isprintable), st.text("\x00sbia"), st.binary(), st.integers())
 
 
+@pytest.mark.slow
 @given(st.lists(KEYS, max_size=30))
 def test_keys_come_back_as_they_went_in_and_stay_apart(keys: list[str | bytes | int]) -> None:
     """Whatever their type; True is no key, so that equal keys of two types do not occur."""

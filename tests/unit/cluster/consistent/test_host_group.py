@@ -345,6 +345,7 @@ def test_a_subscriber_misses_no_record_that_follows_a_recovery(tmp_path: Path) -
     play(tmp_path, scene)
 
 
+@pytest.mark.sliced
 @pytest.mark.parametrize("then", ["running", "stopped", "killed"])
 @pytest.mark.parametrize("kind", ["changed", "truncated", "removed", "older copy"])
 @pytest.mark.parametrize("name", ["log.sqlite", "log.sqlite-wal", "witness"])
