@@ -19,7 +19,7 @@ from cache.features.entries.numbers import check_numbers
 from cache.store.addresses import At
 from cache.store.items import Item, Kind, Scores
 from cache.store.operation import Operation, R
-from cache.values.codec import check_key
+from cache.values.codec import check_key, decode_value
 from cache.values.durations import Wait, seconds_of
 from cache.values.keys import INT64_MAX, INT64_MIN, K, Key, check_keys
 
@@ -103,15 +103,15 @@ class Collection:
     async def _slice(self, start: int, stop: int | None, *, reverse: bool = False) -> list[Any]:
         return await self._read(ops.SliceItems, self._kind, *_bounds(start, stop), bool(reverse))
 
-    async def _take(self, kind: Callable[..., Operation[R]], end: bool, wait: Wait) -> R:
+    async def _take(self, wait: Wait, pop: Callable[[Site], Awaitable[R | None]]) -> R | None:
         """Repeat a pop until it finds something, or `wait` has passed."""
         seconds = math.inf if wait == math.inf else seconds_of(wait, longest=math.inf)
         site = await self._site()
-        backend, pop = site.backend, kind(site.at, end)
+        backend = site.backend
         ends_at = backend.monotonic() + seconds
         while True:
             marks = backend.marks(site.at) if seconds else {}
-            found = await site.run(pop)
+            found = await pop(site)
             if found is not None or (left := ends_at - backend.monotonic()) <= 0:
                 return found
             await backend.wait(marks, min(left, LOOK_SECONDS))
@@ -192,7 +192,11 @@ class List(Collection):
         return await self._add(ops.PushValues, encoded, left, _count("capacity", capacity))
 
     async def pop(self, default: Any = None, *, wait: Wait = 0.0) -> Any:
-        """Remove and return the last value. Return `default` if the list stays empty for `wait` seconds."""
+        """Remove and return the last value. Return `default` if the list stays empty for `wait` seconds.
+
+        Raises:
+            CodecError: the value cannot be decoded. It stays in the list.
+        """
         return await self._pop(default, wait, left=False)
 
     async def popleft(self, default: Any = None, *, wait: Wait = 0.0) -> Any:
@@ -200,9 +204,16 @@ class List(Collection):
         return await self._pop(default, wait, left=True)
 
     async def _pop(self, default: Any, wait: Wait, *, left: bool) -> Any:
-        decode = (await self._site()).decode
-        encoded = await self._take(ops.PopValue, left, wait)
-        return default if encoded is None else decode(encoded)
+        async def pop(site: Site) -> tuple[Any] | None:
+            readable = None if site.decode is decode_value else b""
+            while found := await site.run(ops.PopValue(site.at, left, readable)):
+                readable, is_removed = found
+                value = site.decode(readable)
+                if is_removed:
+                    return (value,)
+            return None
+
+        return (await self._take(wait, pop) or (default,))[0]
 
     async def get(self, index: int, default: Any = None) -> Any:
         """Return the value at an index, or `default`. A negative one counts from the end."""
@@ -322,7 +333,7 @@ class SortedSet(Collection):
 
     async def pop(self, *, highest: bool = False, wait: Wait = 0.0) -> tuple[Key, float] | None:
         """Remove and return the lowest member with its score, or None if none comes in `wait` seconds."""
-        item = await self._take(ops.PopScored, bool(highest), wait)
+        item = await self._take(wait, lambda site: site.run(ops.PopScored(site.at, bool(highest))))
         return None if item is None else _scored(item)
 
 

@@ -19,7 +19,7 @@ from cache.features.collections.rows import (
 from cache.features.entries.numbers import add
 from cache.store.items import Item, Kind, Scores
 from cache.store.operation import Operation, R, Seconds
-from cache.values.codec import decode_counter, encode_value
+from cache.values.codec import EXTENDED, decode_counter, decode_value, encode_value
 
 C = TypeVar("C", bound=CollectionRows)
 
@@ -155,13 +155,24 @@ class PushValues(Adding[int], frozen=True):
         return held.push(self.values, left=self.left)
 
 
-class PopValue(Changing[bytes | None], frozen=True):
-    """Removes and returns the value at one end."""
+class PopValue(Changing[tuple[bytes, bool] | None], frozen=True):
+    """Removes the value at one end if the caller can decode it. Returns it, and whether it is removed."""
 
     left: bool
+    readable: bytes | None
+    """The value that the caller has decoded. With None, its codec is the plain one."""
 
-    def apply(self, rows: Home, now: float) -> bytes | None:
-        return next(iter(ListRows(rows, self.at, now).pop(left=self.left)), None)
+    def apply(self, rows: Home, now: float) -> tuple[bytes, bool] | None:
+        held = ListRows(rows, self.at, now)
+        if not (found := held.slice(0, 1, reverse=not self.left)):
+            return None
+        value = found[0].value
+        if self.readable is None and value[:1] != EXTENDED:  # Those may need the caller's modules.
+            decode_value(value)
+        elif value != self.readable:
+            return value, False
+        held.discard([found[0].name])
+        return value, True
 
 
 class SetValue(Adding[bool], frozen=True):

@@ -267,3 +267,30 @@ async def test_a_null_cache_forgets_each_item():
     async with cache.NullCache() as shop:
         assert await shop.list("queue").append(1, 2) == 2
         assert await shop.list("queue").pop("none", wait=0.01) == "none"
+
+
+class Fussy:
+    """A serializer that reads nothing until it is allowed to."""
+
+    reads = False
+
+    def encode(self, value, name):
+        return value.encode()
+
+    def decode(self, data, name):
+        if not self.reads:
+            raise ValueError("unknown class")
+        return data.decode()
+
+
+async def test_a_pop_leaves_a_value_that_it_cannot_decode(open_shop):
+    orders = open_shop(serializer=(serializer := Fussy())).list("orders")
+    await orders.append("first", "second", "third")
+
+    for pop in (orders.pop, orders.popleft):
+        with pytest.raises(CodecError, match="unknown class"):
+            await pop()
+
+    serializer.reads = True
+    assert ["first", "third", "second"] == [await pop() for pop in (pop, orders.pop, pop)]
+    assert 0 == await orders.size()
