@@ -40,8 +40,7 @@ class Scan(Operation[tuple[list[bytes], int | None]], frozen=True):
     is_wide = True
 
     def apply(self, rows: Rows, now: float) -> tuple[list[bytes], int | None]:
-        entries, after = rows.page(self.at[0], self.after, self.limit, self.prefix)
-        return [entry.key for entry in rows.reached(entries) if entry.deadline > now], after
+        return rows.keys(self.at[0], self.after, self.limit, self.prefix, now)
 
 
 class Size(Operation[tuple[Totals, bool]], frozen=True):
@@ -67,7 +66,7 @@ class Clear(Operation[tuple[int, int | None]], frozen=True):
         if not self.after:
             rows.end_loads(name, self.prefix)
         entries, after = rows.page(name, self.after, REMOVALS, self.prefix)
-        return rows.remove_each(name, rows.reached(entries), "removed", now), after
+        return rows.remove_each(name, entries, "removed", now), after
 
 
 class Invalidate(Operation[tuple[int, bool]], frozen=True):
@@ -109,8 +108,8 @@ class AllKeys(Writes[V]):
             ConfigError: `match` or `batch` is invalid.
         """
         async for keys in self._pages(prefix, match, batch):
-            for key in keys:
-                yield decode_key(key)
+            for key in map(decode_key, keys):
+                yield key
 
     async def _pages(
         self, prefix: str, match: str | None, batch: int
@@ -121,7 +120,7 @@ class AllKeys(Writes[V]):
         while scans:
             for scan, (keys, after) in await self._backend.run_parts([scans.pop()]):
                 scans += [] if after is None else [replace(scan, after=after)]
-                yield list(filter(matches, keys))
+                yield keys if matches is None else list(filter(matches, keys))
             await is_blocking()
 
     async def items(

@@ -41,8 +41,10 @@ def drive(steps: Coroutine[Any, Any, R]) -> R:  # Any: only `is_blocking` yields
             _blocked.add(loop)
         next(runner, None)  # Most calls end here, and an exception would take longer than this.
         while not outcome:
-            with suppress(StopIteration):
+            try:  # noqa: SIM105  # `suppress` takes a microsecond.
                 runner.send(_BLOCKING)
+            except StopIteration:
+                pass
         return outcome[0]
     except RuntimeError as error:
         # Python wraps a `StopIteration` when it leaves a coroutine (PEP 479).

@@ -32,7 +32,9 @@ class Hit(Edit[Verdict], frozen=True):
         )
         verdict, hits = slide(stored, instant, limit=self.limit, window=self.window, cost=self.cost)
         if hits:
-            rows.put(self.at, encode_value([list(hit) for hit in hits]), now + self.window, (), now)
+            rows.put(
+                self.at, encode_value([*hits[:-1], list(hits[-1])]), now + self.window, (), now
+            )
         if hits or held:
             rows.use(self.at, now)  # A denied hit, too, shows that the count matters.
         return verdict

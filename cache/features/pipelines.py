@@ -107,7 +107,7 @@ class Pipeline(Generic[V]):
     ) -> Pending[T]:
         if self._has_run:
             raise ClosedError("the pipeline has run already; queue the operation inside its block")
-        pending = Pending[T]()
+        pending: Pending[T] = Pending()
         self._calls.append(
             (check_plain_key(key), partial(method, key, *arguments, **options), pending)
         )

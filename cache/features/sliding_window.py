@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from operator import itemgetter
 from typing import Final
 
 SLOT_COUNT: Final = 100
@@ -13,6 +15,8 @@ SLOT_COUNT: Final = 100
 
 Hits = Sequence[tuple[float, int]]
 """(instant, cost) of the allowed hits, oldest first."""
+
+_cost: Final = itemgetter(1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +37,11 @@ class Verdict:
 
 def slide(hits: Hits, now: float, *, limit: int, window: float, cost: int) -> tuple[Verdict, Hits]:
     """Judge a hit. Return the verdict and the hits to store, which are empty if nothing changed."""
-    live = [hit for hit in hits if now < hit[0] + window]
-    free = limit - sum(count for _, count in live)
+    live = list(hits[bisect_right(hits, now, key=lambda hit: hit[0] + window) :])
+    free = limit - sum(map(_cost, live))
     reset_after = live[0][0] + window - now if live else window
     if cost > free:
-        freed = zip(live, accumulate(count for _, count in live), strict=True)
+        freed = zip(live, accumulate(map(_cost, live)), strict=True)
         fits_at = next((at + window for (at, _), total in freed if cost <= free + total), math.inf)
         return Verdict(False, max(0, free), fits_at - now, reset_after), ()
     verdict = Verdict(True, free - cost, 0.0, reset_after)

@@ -124,10 +124,12 @@ class Eviction:
 
     def after_writes(self, at: At, written: int, now: float) -> None:
         """Free the memory of expired entries in a shard, and evict if the store is over its limit."""
+        has_due = self._measure(at)
         for _ in range(1 + written // (32 * PURGE)):
-            if not (self._measure(at) and self._attempt(Purge(at))):
+            if not has_due:
                 break
-        self._measure(at)
+            has_more = self._attempt(Purge(at))
+            has_due = self._measure(at) and has_more
         limit, freed, rounds = self._settings.budget or self._settings.limit, 0, 0
         while (excess := sum(self._header.used) - limit) > 0 and (
             rounds < ROUNDS or freed < 2 * written

@@ -117,8 +117,8 @@ class Life:
             line = os.pread(self._descriptor, 64, 0).rstrip(b"\0")
             if line.startswith(FORMAT) and line != FIRST_LINE:
                 raise ConfigError(
-                    f"{home} has the store of a newer release of cachegrid; upgrade this process, or"
-                    " stop the others and remove that folder"
+                    f"{home} has the store of another release of cachegrid; run that release in this"
+                    " process, or stop the others and remove that folder"
                 )
             if line != FIRST_LINE or os.fstat(self._descriptor).st_size != SIZE:
                 raise FileNotFoundError(home / name)

@@ -34,6 +34,8 @@ REMOVALS: Final = 1024
 """Items that go in the transaction that ends their collection."""
 
 _OF: Final = "collection = (select id from collections where entry = ?)"
+_PUT: Final = """insert into items select id, ?4, ?2, ?3 from collections where entry = ?1
+    on conflict do update set value = ?3, score = ?4"""
 
 _BATCH: Final = 256
 _ONE_NAME: Final = f"{_OF} and name = ?"
@@ -140,13 +142,10 @@ class Items:
         """Remove some items, and store others."""
         for condition, some in _batches(removed):
             self._run(f"delete from items where {condition}", (entry, *some))
-        self._run("insert or ignore into collections (entry) values (?)", (entry,))
         for item in items:
-            self._run(
-                "insert into items select id, ?4, ?2, ?3 from collections where entry = ?1"
-                " on conflict do update set value = ?3, score = ?4",
-                (entry, *item),
-            )
+            if not self._run(_PUT, (entry, *item)).connection.changes():
+                self._run("insert into collections (entry) values (?)", (entry,))
+                self._run(_PUT, (entry, *item))
 
     def clear(self, entry: int, within: Span = ALL) -> None:
         """Remove items. With `ALL`, some may be left for `purge`, but nobody sees them."""

@@ -90,6 +90,7 @@ class MemberRows(Rows):
         super().__init__(connection, *others)
         self._holdings = holdings
         self._base = self._shard << SHARD_SHIFT
+        self._reach = f"is_reached(id >> {PROBE_BITS} & {IN_SHARD} | {self._base})"
         self._is_copying = False
         if not self.run("select 1 from sqlite_schema where name = 'shares'").fetchall():
             with connection:
@@ -136,18 +137,6 @@ class MemberRows(Rows):
             self.changes.append(change)
 
     # -- what an operation reaches -------------------------------------------------------------
-
-    def reached(self, entries: list[Entry]) -> list[Entry]:
-        scope = self._scope()
-        return [one for one in entries if self._partition(self._spot(one.id)) in scope]
-
-    def with_terms(self, name: str, low: bytes, high: bytes, limit: int = -1) -> list[Entry]:
-        found = (
-            "select id from terms where map = ? and term between ? and ?"
-            f" and is_reached(id >> {PROBE_BITS} & {IN_SHARD} | {self._base}) limit ?"
-        )
-        values = (self._number(name), low, high, limit)
-        return self._select(f"id in ({found})", values, with_values=False)
 
     def shares(self, name: str | None = None) -> list[tuple[int, int, int]]:
         """Return the number, the entries and the bytes of each partition, for one map or for all."""

@@ -31,11 +31,10 @@ class Records:
 
     def get(self, space: str, key: bytes, now: float) -> bytes | None:
         """Return the value of a record."""
-        found = self._run(
-            "select value from records where space = ? and key = ? and coalesce(deadline > ?, 1)",
-            (space, key, now),
-        ).fetchall()
-        return found[0][0] if found else None
+        query = (
+            "select value from records where space = ? and key = ? and coalesce(deadline > ?, 1)"
+        )
+        return self._run(query, (space, key, now)).get  # type: ignore[no-any-return]
 
     def put(
         self,
@@ -130,12 +129,11 @@ class Logs:
         return last[0] if last else b""
 
     def _edge(self, name: str, order: str) -> tuple[bytes, int, int, int] | None:
-        found = self._run(
+        return self._run(  # type: ignore[no-any-return]
             "select place, ordinal, start, length(value) from logs"  # noqa: S608  # `order` is ours.
             f" where name = ? order by place {order} limit 1",
             (name,),
-        ).fetchall()
-        return found[0] if found else None
+        ).get
 
     def append(
         self,

@@ -54,19 +54,19 @@ FOLLOWER_CHECKS: Final = 256
 IDLE_SLACK: Final = 9 / 8
 """A use keeps an entry for this many times `max_idle`, so that most reads need not write."""
 
-_IS_PLAIN: Final = f"not exists (select 1 from watched where number = ?1 >> {MAP_SHIFT})"
-_OVERWRITE: Final = f"""
-    update entries set value = ?3, deadline = ?4, expiry = null, version = max(version + 1, ?6)
-    where id = ?1 and key = ?2 and terms is null and bulk is null and coalesce(due, 9e999) <= ?4
-    and {_IS_PLAIN}"""
+_IS_PLAIN: Final = f"""not exists (select 1 from watched where number = ?1 >> {MAP_SHIFT})
+    and not exists (select 1 from records where space = '{LOADS}' || ?5 and key = ?2)"""
+_PUT: Final = f"""
+    insert or ignore into entries values (?1, nullif(?4, 9e999), ?4, null, ?6, null, null, iif({_IS_PLAIN}
+        and not exists (select 1 from entries where id > ?1 and id < ?1 + {PROBES}), ?2, null), ?3)
+    on conflict do update set value = ?3, deadline = ?4, expiry = null, version = max(version + 1, ?6)
+    where key = ?2 and terms is null and bulk is null and coalesce(due, 9e999) <= ?4"""
+"""A null key makes SQLite ignore the row. With `insert … select … where`, it would fill a temporary table."""
 _CHANGE: Final = f"""
     update entries set value = changed(value), version = max(version + 1, ?4)
     where id = ?1 and key = ?2 and terms is null and deadline > ?3 and {_IS_PLAIN}"""
-_INSERT: Final = f"""
-    insert into entries select ?1, nullif(?4, 9e999), ?4, null, ?6, null, null, ?2, ?3 where {_IS_PLAIN}
-    and not exists (select 1 from entries where id between ?1 and ?1 + {PROBES - 1})
-    and not exists (select 1 from records where space = '{LOADS}' || ?5 and key = ?2)"""
 _COLUMNS: Final = "id, key, value, deadline, coalesce(expiry, deadline), version, terms"
+_LEAN: Final = _COLUMNS.replace("value", "iif(bulk, value, x'')")
 _FIND: Final = (
     f"select {_COLUMNS} from entries where id between ?1 and ?1 + {PROBES - 1} and key = ?2"
 )
@@ -90,6 +90,10 @@ class Entry(NamedTuple):
         """The tags of the value."""
         terms = decode(self.terms) if self.terms else ()
         return tuple(term[1:].decode() for term in terms if term[:1] == TAG)
+
+
+_entry: Final[Callable[[Iterable[object]], Entry]] = partial(tuple.__new__, Entry)
+"""`Entry._make`, without a frame of Python."""
 
 
 class Totals(NamedTuple):
@@ -122,6 +126,9 @@ class Rows:
         is_alive: returns whether the process with an id still runs.
     """
 
+    _reach = "1"
+    """The condition on `id` for the entries that belong to the operation's part."""
+
     def __init__(
         self,
         connection: apsw.Connection,
@@ -133,8 +140,6 @@ class Rows:
     ) -> None:
         self.run: Callable[..., Any] = connection.cursor().execute  # Any: see `records.Run`
         self._changes = connection.changes
-        self._puts = [_OVERWRITE, _INSERT]
-        """The statement that has worked last is tried first."""
         self._change: Callable[[bytes], tuple[bytes, Any]]
         self._outcome: Any = None
         """The argument and the result of the running `change_plain`."""
@@ -195,9 +200,9 @@ class Rows:
 
     def _map(self, name: str) -> MapRow:
         """Return a map's row. Add it if the map is new to this file."""
-        if self._number(name) is None:
+        if (number := self.numbers.get(name) or self._number(name)) is None:
             self.run("insert into maps (name) values (?)", (name,))
-        found = self._map_by_number(self._number(name) or 0)
+        found = self._map_by_number(number or self._number(name) or 0)
         if found.number >> 63 - MAP_SHIFT:
             raise OverloadedError(
                 "this cache has a million maps; use namespaces of one map instead"
@@ -206,7 +211,7 @@ class Rows:
 
     def _map_by_number(self, number: int) -> MapRow:
         query = "select name, number, is_followed, indexes from maps where number = ?"
-        return MapRow(*self.run(query, (number,)).fetchall()[0])
+        return MapRow._make(self.run(query, (number,)).get)
 
     def totals(self) -> dict[str | None, Totals]:
         """Return the totals of all maps. None stands for the rows that are never evicted."""
@@ -216,7 +221,7 @@ class Rows:
     def totals_of(self, name: str) -> Totals:
         """Return the totals of one map. They include expired entries until `purge` removes them."""
         query = "select count, bytes, expired, evicted from maps where name = ?"
-        return Totals(*next(iter(self.run(query, (name,)).fetchall()), ()))
+        return Totals(*self.run(query, (name,)).get or ())
 
     def bytes_used(self) -> tuple[int, int]:
         """Return the bytes of all rows, and of those that are never evicted."""
@@ -226,8 +231,8 @@ class Rows:
 
     def indexes(self, name: str) -> dict[str, int | None]:
         """Return the indexed paths of a map, each with the id up to which it is built, or None if whole."""
-        found = self.run("select indexes from maps where name = ?", (name,)).fetchall()
-        return dict(decode(found[0][0])) if found and found[0][0] else {}
+        found = self.run("select indexes from maps where name = ?", (name,)).get
+        return decode(found) if found else {}
 
     def set_indexes(self, name: str, paths: dict[str, int | None]) -> None:
         """Choose the fields whose terms later writes keep."""
@@ -285,7 +290,7 @@ class Rows:
         found = self.run(
             _FIND, (number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS, key)
         ).fetchall()
-        return Entry._make(found[0]) if found else None
+        return _entry(found[0]) if found else None
 
     def get(self, at: At, now: float) -> Entry | None:
         """Return a key's entry, or None if it is absent."""
@@ -316,12 +321,8 @@ class Rows:
         self.written += len(key) + len(value) + ROW_BYTES
         first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
         row = (first, key, value, expiry, name, version or int(now * VERSIONS_PER_SECOND))
-        for _ in self._puts:
-            self.run(self._puts[0], row)
-            if self._changes():
-                return True
-            self._puts.reverse()
-        return False
+        self.run(_PUT, row)
+        return self._changes() > 0
 
     def change_plain(
         self, at: At, change: Callable[[bytes], tuple[bytes, R]], now: float
@@ -339,7 +340,7 @@ class Rows:
         self.written += ROW_BYTES
         self._change, self._outcome = change, None
         first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
-        self.run(_CHANGE, (first, key, now, int(now * VERSIONS_PER_SECOND)))
+        self.run(_CHANGE, (first, key, now, int(now * VERSIONS_PER_SECOND), name))
         return self._outcome  # type: ignore[no-any-return]
 
     def _changed(self, *values: Any) -> bytes:  # Any: the column has only bytes
@@ -359,7 +360,7 @@ class Rows:
         of, old = self._map(at[0]), self._find(at)
         self.end_load(at)
         if old is not None and old.deadline <= now:
-            self._remove(of, old, "expired", now)
+            self._remove(of, [old], "expired", now)
             old = None
         if old is not None:
             self.follow_version(old.version)
@@ -437,12 +438,7 @@ class Rows:
         self.end_load(at)
         if (entry := self._find(at)) is None:
             return None
-        return entry if self._remove(self._map(at[0]), entry, kind, now) else None
-
-    def watch(self, at: At) -> None:
-        """Keep `put_plain` from overwriting a key's entry, because a load of that key is running."""
-        if (entry := self._find(at)) is not None and entry.terms is None:
-            self.run("update entries set terms = x'' where id = ?", (entry.id,))
+        return entry if self._remove(self._map(at[0]), [entry], kind, now) else None
 
     def end_load(self, at: At) -> None:
         """Take from a running load of the key the right to store its result."""
@@ -451,9 +447,10 @@ class Rows:
 
     def _free_id(self, of: MapRow, at: At, now: float) -> int:
         first = of.number << MAP_SHIFT | (at[2] & IN_SHARD) << PROBE_BITS
-        taken = self._select("id between ? and ?", (first, first + PROBES - 1))
+        if not (taken := self._select("id between ? and ?", (first, first + PROBES - 1))):
+            return first
         if len(taken) == PROBES:
-            self._remove(of, taken.pop(), "evicted", now)
+            self._remove(of, [taken.pop()], "evicted", now)
         return min(set(range(first, first + PROBES)) - {entry.id for entry in taken})
 
     def _deadline(self, of: MapRow, expiry: float, now: float) -> float:
@@ -483,10 +480,11 @@ class Rows:
         terms = [tag_term(tag) for tag in tags]
         if of.indexes:
             terms += field_terms(entry.value, decode(of.indexes))
-        earlier = decode(old.terms) if old is not None and old.terms else ()
-        self._drop_terms(of, entry.id, set(earlier).difference(terms))
-        for term in set(terms).difference(earlier):
-            self.run("insert into terms values (?, ?, ?)", (of.number, term, entry.id))
+        earlier = decode(old.terms) if old is not None and old.terms else []
+        if terms != earlier:
+            self._drop_terms(of, entry.id, set(earlier).difference(terms))
+            for term in set(terms).difference(earlier):
+                self.run("insert into terms values (?, ?, ?)", (of.number, term, entry.id))
         return encode(terms) if terms else None
 
     def _drop_terms(self, of: MapRow, id_: int, terms: Iterable[bytes]) -> None:
@@ -500,19 +498,26 @@ class Rows:
             self._header.new_stamp()
         )
 
-    def _remove(self, of: MapRow, entry: Entry, kind: str, now: float) -> bool:
-        """Remove an entry, and return whether it had not expired."""
-        kind = kind if entry.deadline > now else "expired"
-        self._stamp(entry.id)
-        self._header.reads[entry.id >> PROBE_BITS & READ_MASK] = 0
-        self._count(0)
-        self.run("delete from entries where id = ?", (entry.id,))
-        if entry.terms:
-            self._drop_terms(of, entry.id, decode(entry.terms))
-        if is_collection(entry.value):
-            self.items.clear(entry.id)
-        self._report(of, entry, kind, now)
-        return kind != "expired"
+    def _remove(self, of: MapRow, entries: Sequence[Entry], kind: str, now: float) -> int:
+        """Remove entries, and return how many had not expired."""
+        count, reads = 0, self._header.reads
+        for entry in entries:
+            self._stamp(entry.id)
+            reads[entry.id >> PROBE_BITS & READ_MASK] = 0
+            if entry.terms:
+                self._drop_terms(of, entry.id, decode(entry.terms))
+            if entry.value[:1] == COLLECTION:
+                self.items.clear(entry.id)
+            is_live = entry.deadline > now and kind != "expired"
+            self._report(of, entry, kind if is_live else "expired", now)
+            count += is_live
+        self.written += ROW_BYTES * len(entries)
+        if len(entries) == 1:
+            self.run("delete from entries where id = ?", entries[0][:1])
+        else:  # Each statement would copy its pages, so that it can be undone.
+            ids = str([one.id for one in entries])
+            self.run("delete from entries where id in (select value from json_each(?))", (ids,))
+        return count
 
     def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> None:
         if kind in ("expired", "evicted"):
@@ -523,44 +528,60 @@ class Rows:
     # -- many entries --------------------------------------------------------------------------
 
     def _select(
-        self, condition: str, values: Sequence[object], *, with_values: bool = True
+        self,
+        condition: str,
+        values: Sequence[object],
+        *,
+        with_values: bool = True,
+        source: str = "entries",
     ) -> list[Entry]:
         """Return entries. Without their values, collections still have their heads."""
-        columns = _COLUMNS if with_values else _COLUMNS.replace("value", "iif(bulk, value, x'')")
-        query = f"select {columns} from entries where {condition}"  # Conditions are ours.
-        return list(map(Entry._make, self.run(query, values).fetchall()))
+        query = f"select {_COLUMNS if with_values else _LEAN} from {source} where {condition}"
+        return list(map(_entry, self.run(query, values).fetchall()))
 
-    def reached(self, entries: list[Entry]) -> list[Entry]:
-        """Return those of a page's entries that belong to the operation's part."""
-        return entries
-
-    def page(
-        self, name: str, after: int, limit: int, prefix: bytes = b"", *, with_values: bool = False
-    ) -> tuple[list[Entry], int | None]:
-        """Look at `limit` entries of a map. Return those with `prefix`, and the `after` of the next page.
-
-        They may have expired. `after` begins with 0, and stays valid in a copy of the file.
-        """
-        if (number := self._number(name)) is None:
-            return [], None
+    def _page(
+        self, name: str, after: int, limit: int, prefix: bytes
+    ) -> tuple[str, list[object], int | None]:
+        """Return a page's condition with its values, and the `after` of the next page."""
+        number = self._number(name) or 0
         first, end = number << MAP_SHIFT | after, number + 1 << MAP_SHIFT
         query = "select id from entries where id >= ? and id < ? order by id limit 1 offset ?"
-        beyond = self.run(query, (first, end, limit)).fetchall()
         # A page has all keys of a spot, because a key may move among them when it is replaced.
-        end = (beyond[0][0] | PROBES - 1) + 1 if beyond else end
-        starts = key_starts(prefix)
-        entries = self._select(
-            "id >= ? and id < ? and substr(key, 1, ?) in (?, ?)",
-            (first, end, len(starts[0]), starts[0], starts[-1]),
-            with_values=with_values,
-        )
-        return entries, end - (number << MAP_SHIFT) if beyond else None
+        if (beyond := self.run(query, (first, end, limit)).get) is not None:
+            end = (beyond | PROBES - 1) + 1
+        condition, values = "id >= ? and id < ?", list[object]((first, end))
+        if prefix:
+            condition += " and substr(key, 1, ?) in (?, ?)"
+            values += len(prefix) + 1, *key_starts(prefix)
+        return condition, values, beyond and end - (number << MAP_SHIFT)
+
+    def page(
+        self, name: str, after: int, limit: int, prefix: bytes
+    ) -> tuple[list[Entry], int | None]:
+        """Look at `limit` entries of a map, and return the `after` of the next page.
+
+        Before that come those with `prefix` that the operation reaches, without their values. They may have
+        expired. `after` begins with 0, and stays valid in a copy of the file.
+        """
+        condition, values, rest = self._page(name, after, limit, prefix)
+        return self._select(f"{condition} and {self._reach}", values, with_values=False), rest
+
+    def keys(
+        self, name: str, after: int, limit: int, prefix: bytes, now: float
+    ) -> tuple[list[bytes], int | None]:
+        """Like `page`, for the keys that are present."""
+        condition, values, rest = self._page(name, after, limit, prefix)
+        query = f"select key from entries where {condition} and deadline > ? and {self._reach}"
+        found = self.run(query, (*values, now)).get  # apsw makes no list of one row.
+        return [found] if type(found) is bytes else found or [], rest
 
     def with_terms(self, name: str, low: bytes, high: bytes, limit: int = -1) -> list[Entry]:
         """Return up to `limit` entries that have a term from `low` to `high`, without their values."""
-        found = "select id from terms where map = ? and term between ? and ? limit ?"
         return self._select(
-            f"id in ({found})", (self._number(name), low, high, limit), with_values=False
+            f"map = ? and term between ? and ? and {self._reach} limit ?",
+            (self._number(name), low, high, limit),
+            with_values=False,
+            source="terms cross join entries using (id)",
         )
 
     def count_terms(self, name: str, low: bytes, high: bytes, limit: int) -> int:
@@ -575,7 +596,7 @@ class Rows:
         of = self._map(name)
         if of.is_followed:
             entries = [whole for one in entries for whole in self._select("id = ?", (one.id,))]
-        return sum(self._remove(of, entry, kind, now) for entry in entries)
+        return self._remove(of, entries, kind, now)
 
     def end_loads(self, name: str, prefix: bytes) -> None:
         """Call `end_load` for the keys with `prefix`."""
@@ -585,14 +606,15 @@ class Rows:
                 (LOADS + name, start, after_prefix(start)),
             )
 
-    def index(self, name: str, entries: Sequence[Entry]) -> None:
-        """Give entries the terms of the fields that their map indexes now."""
-        of = self._map(name)
-        for entry in entries:
-            terms = self._set_terms(of, entry, entry, entry.tags) or (entry.terms and b"")
+    def index(self, name: str, after: int, limit: int) -> int | None:
+        """Give all entries of a `page` the terms of the fields that their map indexes now."""
+        of, (condition, values, rest) = self._map(name), self._page(name, after, limit, b"")
+        for entry in self._select(condition, values):
+            terms = self._set_terms(of, entry, entry, entry.tags)
             self._count(0)
             # The value is named, so that the trigger counts the bytes of the terms.
             self.run("update entries set terms = ?, value = value where id = ?", (terms, entry.id))
+        return rest
 
     def purge(self, now: float, limit: int) -> bool:
         """Remove up to `limit` expired entries, and return whether there may be more.
@@ -618,9 +640,10 @@ class Rows:
 
     def has_due(self, now: float) -> bool:
         """Return whether `purge` would find an entry, a record or an item."""
-        query = "select 1 from entries where due <= ?1 union all select 1 from records where deadline <= ?1"
-        ended = "select 1 from collections where entry is null"
-        return bool(self.run(f"{query} union all {ended} limit 1", (now,)).fetchall())
+        query = """select exists (select 1 from entries where due <= ?1)
+            or exists (select 1 from records where deadline <= ?1)
+            or exists (select 1 from collections where entry is null)"""
+        return bool(self.run(query, (now,)).get)
 
     def sample(self, name: str, share: float, limit: int) -> list[tuple[int, int, int, float]]:
         """Return the spot, version, bytes and deadline of entries, from a share of the way through a map."""

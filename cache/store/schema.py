@@ -1,4 +1,4 @@
-"""The tables of a shard, in format 1 of the store. docs/internals/store.md describes them."""
+"""The tables of a shard, in format 2 of the store. docs/internals/store.md describes them."""
 
 from typing import Final
 
@@ -56,7 +56,7 @@ SCHEMA: Final = f"""
     create view watched as select 0 as number where 0;
     create table entries (
         id integer primary key, due real, deadline real, expiry real, version int, terms blob,
-        bulk int, key blob, value blob);
+        bulk int, key blob not null, value blob);
     create index entries_due on entries (due) where due is not null;
     create table terms (map int, term blob, id int, primary key (map, term, id)) without rowid;
     {ITEMS}

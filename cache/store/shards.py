@@ -96,10 +96,10 @@ class ShardFile:
         os.close(self._index)
 
 
-def in_memory() -> apsw.Connection:
-    """Return an empty shard in this process's memory."""
-    connection = apsw.Connection(":memory:")
-    connection.execute(SETTINGS + SCHEMA).fetchall()
+def in_memory(schema: str = SCHEMA) -> apsw.Connection:
+    """Return empty tables in this process's memory, by default those of a shard."""
+    connection = _connect(":memory:")
+    connection.execute(schema).fetchall()
     return connection
 
 
@@ -209,10 +209,12 @@ def _copy(source: Path, folder: Path) -> None:
             shutil.copy(source / name, folder / name)
 
 
-def _connect(path: Path) -> apsw.Connection:
+def _connect(path: Path | str) -> apsw.Connection:
     connection = apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE)
     try:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+        # Otherwise SQLite compiles a statement with `limit ?` anew each time that it runs.
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         connection.execute(SETTINGS).fetchall()
     except BaseException:
         connection.close(True)

@@ -6,8 +6,6 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import apsw
-
 from cache.backends.local.store import Held, Store
 from cache.features.backend import Backend
 from cache.store.addresses import At
@@ -15,6 +13,7 @@ from cache.store.items import REMOVALS, Head, Item, Items, encode_head
 from cache.store.operation import Operation
 from cache.store.rows import Entry, Rows
 from cache.store.schema import ITEMS
+from cache.store.shards import in_memory
 from cache.values.codec import decode_key
 from cache.values.keys import Key
 
@@ -51,8 +50,7 @@ class LocalHome:
         self._backend = backend
         self._ttl = ttl
         self._on_write = on_write
-        self._connection = apsw.Connection(":memory:")
-        self._connection.execute(f"pragma auto_vacuum = full; {ITEMS}")
+        self._connection = in_memory(f"pragma auto_vacuum = full; {ITEMS}")
         self.items = Items(self._connection.cursor().execute)
         self._ids = itertools.count(1)
         self._ended: list[int] = []

@@ -276,13 +276,15 @@ class SortedSetRows(CollectionRows):
         return self._change([Item(name, b"", float(score)) for name, score in scores.items()])
 
     def rank(self, member: bytes, *, reverse: bool = False) -> int | None:
-        """Return how many members come before one."""
+        """Return how many members come before one. It walks past those."""
         if (score := self.score(member)) is None:
             return None
-        rank = self._items.count(self._id, (b"", member), (score, score))
-        if score > -math.inf:
-            rank += self.count((-math.inf, math.nextafter(score, -math.inf)))
-        return len(self) - 1 - rank if reverse else rank
+        if reverse:
+            equal: Span = member + b"\0", None
+            others = math.nextafter(score, math.inf), math.inf
+        else:
+            equal, others = (b"", member), (-math.inf, math.nextafter(score, -math.inf))
+        return self.count((score, score), equal) + (0 if score in others else self.count(others))
 
     def by_score(
         self, scores: Scores, *, reverse: bool = False, offset: int = 0, limit: int = -1

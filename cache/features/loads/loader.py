@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack
 from typing import Any, Final, NamedTuple, Protocol
 
 from cache.errors import CacheError, ClosedError, LoaderError, StoreError
@@ -88,6 +87,17 @@ class Flight:
         self.is_shared = True
         """Whether callers that have joined may take the outcome. Otherwise they try again."""
 
+    def start(self) -> None:
+        """Let others join until `land`."""
+        _flights()[self.attempt] = self
+
+    def land(self, *_: object) -> None:
+        """Let nobody else join, and give up a lease that is left."""
+        _flights().pop(self.attempt, None)
+        if not self.has_ended:
+            self.has_ended, self.is_shared = True, False
+            self.place[0].send(EndLoad(self.place[1], 0, self.attempt))
+
 
 class Loader:
     """Gets the value of one key.
@@ -123,10 +133,10 @@ class Loader:
     ) -> dict[At, bytes | None]:
         """Return the encoded rows of many keys. One query loads those that nobody else is loading."""
         found: dict[At, bytes | None] = {}
-        with ExitStack() as loads:
-            flights = {at: Flight(at[1][1:], (backend, at)) for at in places}
-            for at, flight in flights.items():
-                loads.enter_context(Loader(backend, at)._flying(flight))
+        flights = {at: Flight(at[1][1:], (backend, at)) for at in places}
+        try:
+            for flight in flights.values():
+                flight.start()
             turns = await run_each(backend, [BeginLoad(at, flights[at].attempt) for at in flights])
             ends: list[EndLoad] = []
             rights = {}
@@ -142,6 +152,9 @@ class Loader:
             await run_each(backend, ends)
             for flight in flights.values():  # Those who have joined find the value in the cache.
                 flight.has_ended, flight.is_shared = True, False
+        finally:
+            for flight in flights.values():
+                flight.land()
         for at in places:
             if at not in found:
                 found[at] = await Loader(backend, at).row(database, ttl)
@@ -163,15 +176,17 @@ class Loader:
         is_too_old = min_ttl == math.inf  # A refresh needs a load that begins after it.
         while True:
             own, marks = Flight(self._key, (backend, self._at)), backend.marks(self._at)
-            flying: ExitStack[None] = ExitStack()
-            with flying:
-                flying.enter_context(self._flying(own))
+            try:
+                own.start()
                 asking = begin(self._at, own.attempt, tags, min_ttl, unreadable, awaited, replaced)
                 turn = await self._limit(backend.run(asking))
                 if isinstance(turn, Granted):
-                    await self._lead(own, turn.right, make, flying, blocks=blocks)
+                    await self._lead(own, turn.right, make, blocks=blocks)
                     return _outcome_of(own, is_own=True)
                 own.has_ended = True
+            finally:
+                if own.task is None:
+                    own.land()
             match turn:
                 case Found(value) | Outcome(bytes(value), None):
                     return value
@@ -199,33 +214,16 @@ class Loader:
                             return _outcome_of(flight, is_own=False)
                     is_too_old = is_too_old and not flight.has_ended
 
-    def _flying(self, flight: Flight) -> ExitStack[None]:
-        """Return a block in which others can join a flight. Its end gives up a lease that is left."""
-
-        def land() -> None:
-            _flights().pop(flight.attempt, None)
-            if not flight.has_ended:
-                flight.has_ended, flight.is_shared = True, False
-                self._backend.send(EndLoad(self._at, 0, flight.attempt))
-
-        block: ExitStack[None] = ExitStack()
-        block.callback(land)
-        _flights()[flight.attempt] = flight
-        return block
-
-    async def _lead(
-        self, flight: Flight, right: int, make: Make, flying: ExitStack[None], *, blocks: bool
-    ) -> None:
+    async def _lead(self, flight: Flight, right: int, make: Make, *, blocks: bool) -> None:
         """Run the load: in this thread, or in a task that goes on while any caller waits for it."""
         if blocks:
             with flight.waits.awaited():
                 await self._make_and_end(flight, right, make, blocks=True)
             return
-        landing = flying.pop_all()
         flight.task = self._backend.tasks.spawn(
             self._make_and_end(flight, right, make, blocks=False), "cache.load"
         )
-        flight.task.add_done_callback(lambda _: landing.close())
+        flight.task.add_done_callback(flight.land)
         flight.waiters = FutureWaiters(flight.task)
         try:
             await self._join(flight, None, blocks=False)

@@ -102,7 +102,6 @@ class BeginLoad(Operation[Found | Granted | Running | Outcome], frozen=True):
         load = _running(rows, self.at, now)
         if load is None or _is_invalidated(rows, name, load, load.tags):
             load = Load(self.attempt, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
-            rows.watch(self.at)
         elif (
             load.lease_end > now and load.attempt != self.replaced and rows.is_present(load.holder)
         ):
@@ -143,6 +142,7 @@ class EndLoad(Operation[bool], frozen=True):
             return not self.tags  # Nothing shows any more whether they were invalidated.
         is_current = not _is_invalidated(rows, name, load, self.tags)
         if is_current and self.stores and self.value is not None:
+            rows.end_load(self.at)  # It lets `put` do its work in one statement.
             rows.put(self.at, self.value, rows.expiry(name, self.ttl, now), self.tags, now)
         elif load.attempt == self.attempt:
             rows.end_load(self.at)
@@ -170,7 +170,6 @@ class Reserve(Operation[int], frozen=True):
         load = _running(rows, self.at, now)
         if load is None or _is_invalidated(rows, name, load, load.tags + self.tags):
             load = Load(self.right, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
-            rows.watch(self.at)
             rows.records.put(LOADS + name, key, encode(load), deadline=now + RESERVATION_SECONDS)
         return load.right
 

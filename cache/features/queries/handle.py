@@ -73,9 +73,9 @@ class Build(Operation[bool], frozen=True):
     def apply(self, rows: Rows, now: float) -> bool:
         name, built = self.at[0], rows.indexes(self.at[0])
         if (after := built.setdefault(self.path, 0)) is not None:
-            entries, built[self.path] = rows.page(name, after, BUILD_STEP, with_values=True)
             rows.set_indexes(name, built)
-            rows.index(name, entries)
+            built[self.path] = rows.index(name, after, BUILD_STEP)
+            rows.set_indexes(name, built)
         return built[self.path] is None
 
 
@@ -102,10 +102,10 @@ class Find(Operation[list[bytes] | None], frozen=True):
         name, built = self.at[0], rows.indexes(self.at[0])
         if any(built.get(path, 0) is not None for path in self.spans):
             return None
-        span = min(
-            self.spans.values(), key=lambda one: rows.count_terms(name, one[0], one[1], COUNTED_MAX)
-        )
-        return [entry.key for entry in rows.with_terms(name, *span)]
+        spans = list(self.spans.values())
+        if len(spans) > 1:
+            spans.sort(key=lambda one: rows.count_terms(name, one[0], one[1], COUNTED_MAX))
+        return [entry.key for entry in rows.with_terms(name, *spans[0])]
 
 
 class Queries(AllKeys[V]):
@@ -143,22 +143,23 @@ class Queries(AllKeys[V]):
         if limit is not None and limit < 0:
             raise ConfigError(f"limit={limit}: must be 0 or more")
         ranges, batch = ranges_of(conditions, await self.indexes(), self.name), check_batch(batch)
-        found = 0
+        found, spans = 0, {one.path: one.terms() for one in ranges}
         for part in self._backend.parts(self.name):
-            async for key, value in self._values_of(await self._candidates(part, ranges), batch):
+            async for key, value in self._values_of(
+                await self._candidates(Find(part, spans)), batch
+            ):
                 if found == limit:
                     return
                 if _matches(value, ranges):
                     found += 1
                     yield decode_key(key), self._decode(value)  # type: ignore[misc]  # a value of the map
 
-    async def _candidates(self, part: At, ranges: list[Range]) -> list[bytes]:
-        finds, keys = [Find(part, {one.path: one.terms() for one in ranges})], list[bytes]()
-        while finds:
-            done = await self._backend.run_parts(finds)
-            keys += [key for _, found in done for key in found or ()]
-            finds = [find for find, found in done if found is None]
-            await self._build([Build(find.at, path) for find in finds for path in find.spans])
+    async def _candidates(self, find: Find) -> list[bytes]:
+        keys = list[bytes]()
+        for narrow, found in await self._backend.run_parts([find]):
+            if found is None:
+                await self._build([Build(narrow.at, path) for path in find.spans])
+            keys += await self._candidates(narrow) if found is None else found
         return keys
 
 

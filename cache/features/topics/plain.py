@@ -74,10 +74,13 @@ _message = Decoder(tuple[str, str, bytes]).decode
 
 def _listeners(rows: Rows, prefix: bytes, now: float) -> dict[bytes, list[Listener]]:
     """Return the live listeners of the logs whose keys have `prefix`. A list may be empty."""
-    is_present, found = functools.cache(rows.is_present), dict[bytes, list[Listener]]()
+    found: dict[bytes, list[Listener]] = {}
+    present: dict[int, bool] = {}
     for key, record in rows.records.items(LISTENERS, now, prefix):
-        of_log = found.setdefault(key[:-8], [])
-        if is_present((listener := _listener(record)).holder):
+        listener, of_log = _listener(record), found.setdefault(key[:-8], [])
+        if listener.holder not in present:
+            present[listener.holder] = rows.is_present(listener.holder)
+        if present[listener.holder]:
             of_log.append(listener)
     return found
 

@@ -42,9 +42,9 @@ def test_the_store_of_a_newer_release_is_refused_and_kept(url, folder):
     with SyncCache.open(url) as shop:
         shop.set("key", 1)
     (header,) = folder.glob("*/header")
-    header.write_bytes(newer := header.read_bytes().replace(b"store 1\n", b"store 2\n", 1))
+    header.write_bytes(newer := header.read_bytes().replace(b"store 2\n", b"store 3\n", 1))
 
-    with pytest.raises(ConfigError, match="newer release"):
+    with pytest.raises(ConfigError, match="another release"):
         SyncCache.open(url).get("key")
     assert newer == header.read_bytes()
 

@@ -75,9 +75,9 @@ def _keys(db: Database, words: list[bytes]) -> Reply:
     matches, found = matcher(words[1]), list[Reply]()
     after: int | None = 0
     while after is not None:
-        entries, after = db.rows.page(db.name, after, PAGE)
-        db.charge(1024 * len(entries))  # A key takes as long as that many bytes take to copy.
-        names = (from_key(decode_key(one.key)) for one in entries if one.deadline > db.now)
+        page, after = db.rows.keys(db.name, after, PAGE, b"", db.now)
+        db.charge(1024 * len(page))  # A key takes as long as that many bytes take to copy.
+        names = map(from_key, map(decode_key, page))
         found += [name for name in names if name is not None and matches(name)]
     return found
 

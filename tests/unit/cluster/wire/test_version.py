@@ -12,7 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    6: "757189c867f16142",
+    6: "b3677eab388e9a3a",
 }
 """The schema of each version. The entry of a released version never changes."""
 
