@@ -41,6 +41,7 @@ tasks:
 
   quick-tests:
     internal: true
+    env: {HYPOTHESIS_EXAMPLES: 25}
     # One worker more than cores, because the tests wait for sockets and processes a quarter of the time.
     cmds: ["{{.PYTEST}} -m 'not slow' --share={{.SHARE | default 10}} -n {{add .JOBS 1}} {{.CLI_ARGS}}"]
 

@@ -21,7 +21,7 @@ from hypothesis import settings
 from tests.support.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 
 QUICK = re.compile(r"tests/unit/|tests/integration/(campaigns|contract|docs|releases)/")
-"""These tests mark the slow ones among them. All others are slow, unless marked `sim` or `smoke`."""
+"""These tests mark the slow ones among them. Of the others, few are quick; see `_is_slow`."""
 
 BASICS = re.compile(r"tests/integration/cluster/test_(formation|replication|crash|leave|join)\.py")
 """The basic life of a cluster, which every slice has in full."""
@@ -64,7 +64,7 @@ def pytest_collection_modifyitems(config, items):
     no_redis = pytest.mark.skip(reason="no redis-server on PATH")
     redis_is_missing = shutil.which("redis-server") is None
     for item in items:
-        if not QUICK.match(item.nodeid) and not any(map(item.get_closest_marker, ("sim", "smoke"))):
+        if _is_slow(item):
             item.add_marker(pytest.mark.slow)
         if redis_is_missing and item.get_closest_marker("redis"):
             item.add_marker(no_redis)
@@ -73,6 +73,12 @@ def pytest_collection_modifyitems(config, items):
         kept = _slice(items, share, config.getoption("slice"))
         config.hook.pytest_deselected(items=[item for item in items if item not in kept])
         items[:] = [item for item in items if item in kept]
+
+
+def _is_slow(item):
+    if BASICS.match(item.nodeid) and item.get_closest_marker("sim"):
+        return False
+    return not QUICK.match(item.nodeid) and not item.get_closest_marker("smoke")
 
 
 def _slice(items, share, number):
