@@ -10,6 +10,7 @@ from cache.cluster.config import ClusterConfig, TlsConfig
 from cache.cluster.config.checks import check_address
 from cache.cluster.ids import Address
 from cache.cluster.system import system_environment
+from cache.cluster.transport.tls import client_context
 from cache.runtime.metrics import Metrics
 
 
@@ -22,6 +23,8 @@ class Connections:
         config = ClusterConfig(
             cluster_name=cluster_name, secret=secret, tls=tls and TlsConfig(**tls)
         )
+        if config.tls is not None:
+            client_context(config.tls)  # Later, a bad file would look like a member that is absent.
         self._endpoint = Endpoint(
             config,
             system_environment(tls=config.tls),
