@@ -27,7 +27,12 @@ CLIENTS = 3
 PATIENCE = 50.0
 """Seconds for each wait, on a slow machine."""
 
-UVICORN = f"uvicorn --fd {{fd}} --workers {WORKERS} --no-access-log around_readme:app"
+UVICORN = (
+    f"uvicorn --fd {{fd}} --workers {WORKERS} --no-access-log asgi_site:app"
+    # On a busy machine, the import outlasts the default. But uvicorn also waits this long for a worker
+    # that is killed during its check, so it must stay well below the test's patience.
+    " --timeout-worker-healthcheck 20"
+)
 GUNICORN = f"gunicorn --bind fd://{{fd}} --workers {WORKERS} django_site"
 UWSGI = (
     f"pyuwsgi --http-socket fd://{{fd}} --master --processes {WORKERS} --module django_site"
@@ -246,7 +251,7 @@ def site(folder):
 def test_the_example_of_the_readme_loses_nothing_under_uvicorn(site, tmp_path):
     (example,) = (one.text for one in blocks_of("README.md") if "FastAPI(" in one.text)
     (tmp_path / "readme.py").write_text(example)
-    (tmp_path / "around_readme.py").write_text(AROUND_README)
+    (tmp_path / "asgi_site.py").write_text(AROUND_README)
 
     def queries_after_reads():
         assert [{"id": 7}] * 8 == [site.request("GET", "/products/7") for _ in range(8)]

@@ -16,8 +16,8 @@ from tests.integration.host.test_servers import (
     DJANGO_SITE,
     GUNICORN,
     USE_AT_IMPORT,
+    UVICORN,
     UWSGI,
-    WORKERS,
     Site,
     is_running,
     running,
@@ -30,13 +30,6 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
 ]
-
-UVICORN = (
-    f"uvicorn --fd {{fd}} --workers {WORKERS} --no-access-log asgi_site:app"
-    # On a busy machine, the import outlasts the default. But uvicorn also waits this long for a worker
-    # that is killed during its check, so it must stay well below the test's patience.
-    " --timeout-worker-healthcheck 20"
-)
 
 OPEN_AT_IMPORT = 'import django.core.cache; django.core.cache.caches["default"]'
 
