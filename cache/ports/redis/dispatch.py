@@ -22,7 +22,7 @@ from cache.features.redis.command import RespCommand, find
 from cache.features.redis.replies import RESP2, CommandError, ErrorReply, Reply
 from cache.features.redis.values import WRONG_TYPE
 from cache.ports.redis.client import Client
-from cache.ports.redis.commands.shortcuts import SHORTCUTS, get_each
+from cache.ports.redis.commands.shortcuts import SHORTCUTS, get_each, set_
 from cache.ports.redis.commands.table import TABLE
 from cache.ports.redis.commands.transactions import enqueue, run_alone
 from cache.ports.redis.running import as_reply, run_part
@@ -93,9 +93,14 @@ def execute(
         if type(reply) is CoroutineType and command.name in ("exec", "mget"):
             return _begin(client, reply)
         return reply
-    if (part := _gather(client, command, words, following)) is None:
-        return _begin(client, run_alone(client, command, words))
-    return _begin(client, _run_batch(client, part))
+    part = (
+        _gather(client, command, words, following) if following or command.name != "set" else None
+    )
+    if command.name == "set" and (part is None or len(part.commands) == 1):
+        return _begin(client, set_(client, words))
+    return _begin(
+        client, run_alone(client, command, words) if part is None else _run_batch(client, part)
+    )
 
 
 def _gather(

@@ -1,4 +1,4 @@
-"""The port's own steps for some commands of `data/` that run alone: waits, faster reads, distant copies."""
+"""The port's own steps for some commands of `data/` that run alone: waits, the map's own paths, copies."""
 
 from __future__ import annotations
 
@@ -8,17 +8,26 @@ from functools import partial
 from typing import Any, Final
 
 from cache.errors import CacheError
-from cache.features.redis.arguments import copy_options, timeout_of
+from cache.features.redis.arguments import PLAIN, SetOptions, copy_options, set_options, timeout_of
 from cache.features.redis.command import CommandHandler, RespCommand
 from cache.features.redis.data import streams
 from cache.features.redis.data.table import COMMANDS
 from cache.features.redis.operations import PIPELINE_BYTES
-from cache.features.redis.replies import CommandError, Encoded, NullArray, Reply, Several, encode
+from cache.features.redis.replies import (
+    OK,
+    CommandError,
+    Encoded,
+    NullArray,
+    Reply,
+    Several,
+    encode,
+)
 from cache.features.redis.values import WRONG_TYPE, as_text, text_of, to_key
 from cache.ports.redis.client import Client
 from cache.ports.redis.commands.transactions import run_alone
 from cache.ports.redis.running import run_commands, run_for_each
 from cache.ports.redis.transaction import SlotCommands
+from cache.values.durations import DEFAULT
 from cache.values.entries import ABSENT, UNKNOWN
 
 LOOK_INTERVAL: Final = 1.0
@@ -56,6 +65,15 @@ async def _get_elsewhere(client: Client, key: bytes) -> Reply:
 
 def _shown(value: object) -> Reply:
     return None if value is ABSENT else text_of(value)
+
+
+async def set_(client: Client, words: list[bytes]) -> Reply:
+    """SET key value [option…]; a plain one takes the map's own path for writes, which is one statement."""
+    options = set_options(words[3:], client.shared.keyspace.backend.wall()) if words[3:] else PLAIN
+    if options != SetOptions(ttl=options.ttl) or (options.ttl is not None and options.ttl <= 0):
+        return await run_alone(client, _ROWS["set"], words)
+    await client.map.set(to_key(words[1]), words[2], ttl=options.ttl or DEFAULT)
+    return OK
 
 
 async def mget(client: Client, words: list[bytes]) -> Reply:
