@@ -166,10 +166,6 @@ class Edits(Edit[list[Any]], frozen=True):  # Any: the results of the operations
     def others(self) -> Sequence[At]:
         return [one.at for one in self.operations]
 
-    def try_alone(self, rows: Rows, now: float) -> list[Any] | None:
-        first, *others = self.operations
-        return None if others or (result := first.try_alone(rows, now)) is None else [result]
-
     def apply(self, rows: Rows, now: float) -> list[Any]:
         return [operation.apply(rows, now) for operation in self.operations]
 

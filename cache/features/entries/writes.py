@@ -221,7 +221,12 @@ class Writes(Reads[V]):
         self, batches: list[Batch], kind: type[Edits], database: Source | None
     ) -> list[list[Any] | CacheError]:
         if database is None:
-            return await self._backend.run_all([kind(batch[0].at, batch) for batch in batches])
+            # In a cluster, most batches have one edit, and that is faster by itself.
+            operations: list[Any] = [kind(one[0].at, one) if one[1:] else one[0] for one in batches]
+            return [
+                one if isinstance(one, (list, CacheError)) else [one]
+                for one in await self._backend.run_all(operations)
+            ]
         outcomes: list[list[Any] | CacheError] = []
         for batch in batches:
             try:
