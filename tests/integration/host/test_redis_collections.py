@@ -271,6 +271,35 @@ async def test_a_pipeline_is_one_operation_and_keeps_its_order(served):
     assert 100 == max(sizes)
 
 
+async def test_strings_get_the_same_replies_alone_and_in_a_pipeline(served):
+    """Alone, they take the map's own paths."""
+    forms = ["GET k"] * 6 + [
+        "GET",
+        "SET k",
+        "SET k v",
+        "SET k w EX 1000",
+        "SET k v PXAT 1",
+        "SET k v EX 0",
+    ]
+    forms += ["SET k x NX", "SET k y XX GET", "SET k z KEEPTTL", "LPUSH k v", "DEL k", "PERSIST k"]
+    rng = Random(1)
+    commands = [
+        encode(*rng.choice(forms).replace(" k", f" k{rng.randrange(3)}").encode().split())
+        for _ in range(400)
+    ]
+
+    async with cache.open(served) as opened, RawClient(opened.node.resp_address) as raw:
+        alone = []
+        for command in commands:
+            await raw.send(command)
+            alone.append(await raw.reply())
+        await raw.ask(b"FLUSHDB")
+        for first in range(0, len(commands), 5):
+            await raw.send(b"".join(commands[first : first + 5]))
+
+            assert alone[first : first + 5] == [await raw.reply() for _ in range(5)]
+
+
 def test_a_refused_command_of_a_pipeline_spares_the_others(client):
     client.sadd("set", "a")
     pipeline = client.pipeline(transaction=False).incr("n").srandmember("set", -(10**9)).incr("n")
