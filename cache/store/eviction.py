@@ -195,7 +195,8 @@ class Eviction:
             here = [one for one in victims if one.spot >> SHARD_SHIFT == at[2] >> SHARD_SHIFT]
             if here and self._attempt(Evict(at, here)):
                 evicted += here
-                self._measure(at)
+                if self._measure(at):
+                    self._attempt(Purge(at))
         return evicted
 
     def _in_order(self, sample: list[Candidate], now: float) -> list[Candidate]:

@@ -188,12 +188,13 @@ class Files:
         known = len(rows.numbers)
         try:
             if operation.writes:  # The ticks of a reader or a waiter would hide a stopped writer.
+                self._require_current(shard)  # The files of large values may be being copied.
+                rows.large.released.clear()
                 shard.connection.set_progress_handler(shard.tick, TICK_STEPS)
             result = operation.apply(rows, self._monotonic() + self.settings.origin)
             if check is not None and operation.writes:
                 check(result)
-            if self.header.is_retired(shard.number, shard.generation):
-                raise BusyError("a file was replaced")
+            self._require_current(shard)
             rows.run("commit")
         except BaseException:
             if len(rows.numbers) != known:
@@ -202,6 +203,10 @@ class Files:
         finally:
             shard.connection.set_progress_handler(None)
         return result
+
+    def _require_current(self, shard: _Shard) -> None:
+        if self.header.retired[shard.cell] >= shard.generation:
+            raise BusyError("a file was replaced")
 
     def peek(self, at: At) -> tuple[int | None, tuple[bytes, float, float | None] | None]:
         """Return the stamp under which a key's row may be remembered, if any, and `Rows.peek`.
@@ -227,13 +232,12 @@ class Files:
                 raise BusyError(str(error)) from None
             try:
                 found = rows.peek(at)
-            except apsw.Error as error:
+            except (apsw.Error, DamagedError, OSError) as error:
                 raise BusyError(str(error)) from None
             except BaseException:
                 rows.run("")  # It ends the snapshot of an interrupted read.
                 raise
-            if header.retired[shard.cell] >= shard.generation:
-                raise BusyError("a file was replaced")
+            self._require_current(shard)
         return stamp if is_quiet else None, found
 
     # -- obstacles -----------------------------------------------------------------------------

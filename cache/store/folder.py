@@ -5,6 +5,7 @@
       header                  see `header.py`
       life-ID/seats           see `seats.py`
       life-ID/SHARD.GENERATION/rows.sqlite
+      life-ID/SHARD.GENERATION/large/NUMBER   see `large_values.py`
 
 A *life* of the store ends when its header is unlinked. The next one begins empty.
 """

@@ -14,7 +14,7 @@ from typing import Final
 from cache.store.addresses import SHARDS
 
 FORMAT: Final = b"cachegrid store "
-FIRST_LINE: Final = FORMAT + b"2\n"
+FIRST_LINE: Final = FORMAT + b"3\n"
 
 PROCESSES_MAX: Final = 2048
 GENERATIONS: Final = 64

@@ -282,6 +282,9 @@ class MemberRows(Rows):
             query = "select id, terms from entries where id >= ? and id < ? and length(terms)"
             for id_, terms in self.run(query, ids).fetchall():
                 self._drop_terms(self._map(name), id_, decode(terms))
+            query = "select value from entries where id >= ? and id < ? and bulk"
+            for (held,) in self.run(query, ids).fetchall():
+                self.written += self.large.release(held)
             self.run("delete from entries where id >= ? and id < ?", ids)
             self.run("update collections set entry = null where entry >= ? and entry < ?", ids)
             self._header.replace_stamps()
@@ -322,13 +325,15 @@ class MemberRows(Rows):
                 yield LOG, name, change.rows[-1][0], spot
 
     def _export_entry(self, at: At) -> EntryChange:
-        if (one := self._find(at)) is None:
+        if (one := self.find(at)) is None:
             return EntryChange(*at)
-        return EntryChange(*at, one.value, one.deadline, one.expiry, one.version, one.tags)
+        return EntryChange(
+            *at, self.large.read(one.value), one.deadline, one.expiry, one.version, one.tags
+        )
 
     def _export_items(self, at: At, first: bytes) -> Iterator[Change | Mark]:
         """Records that pass between two pages do no harm: a page replaces all that lies in its span."""
-        if (entry := self._find(at)) is not None:
+        if (entry := self.find(at)) is not None:
             items, span = self.items.page(entry.id, first, LOG_PAGE, LOG_PAGE_BYTES)
             yield ItemsChange(*at, items, (), span)
             if span[1] is not None:
@@ -364,7 +369,7 @@ class MemberRows(Rows):
 
     def _take_items(self, change: ItemsChange) -> None:
         at = change.name, change.key, change.spot
-        if (entry := self._find(at)) is not None and is_collection(entry.value):
+        if (entry := self.find(at)) is not None and is_collection(entry.value):
             if change.cleared is not None:
                 self.items.clear(entry.id, change.cleared)
             self._write_items(at, entry.id, change.items, change.removed, is_whole=False)
@@ -376,7 +381,7 @@ class MemberRows(Rows):
         if change.value is None:
             self.remove(at, now)
             return
-        of, old = self._map(change.name), self._find(at)
+        of, old = self._map(change.name), self.find(at)
         id_ = self._free_id(of, at, now) if old is None else old.id
         self._copied_deadline = change.deadline
         entry = Entry(

@@ -19,6 +19,7 @@ from cache.errors import OverloadedError
 from cache.store.addresses import IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.header import READ_MASK, STAMP_SHIFT, Header
 from cache.store.items import Head, Item, Items, encode_head, head_of
+from cache.store.large_values import LARGE_BYTES, REFERS, SPARE_BYTES_MAX, LargeValues
 from cache.store.records import Logs, Records, after_prefix, number_of
 from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, WATCH_MAPS, weight
 from cache.store.settings import Settings
@@ -64,7 +65,8 @@ _PUT: Final = f"""
 """A null key makes SQLite ignore the row. With `insert … select … where`, it would fill a temporary table."""
 _CHANGE: Final = f"""
     update entries set value = changed(value), version = max(version + 1, ?4)
-    where id = ?1 and key = ?2 and terms is null and deadline > ?3 and {_IS_PLAIN}"""
+    where id = ?1 and key = ?2 and terms is null and bulk is null and deadline > ?3
+    and {_IS_PLAIN}"""
 _COLUMNS: Final = "id, key, value, deadline, coalesce(expiry, deadline), version, terms"
 _LEAN: Final = _COLUMNS.replace("value", "iif(bulk, value, x'')")
 _FIND: Final = (
@@ -156,6 +158,7 @@ class Rows:
         self.records = Records(self.run, self._count)
         self.logs = Logs(self.run, self._count, self.new_version)
         self.items = Items(self.run)
+        self.large = LargeValues(self.run, connection.filename)
         self.numbers: dict[str, int] = {}
         """The numbers of the maps in this file. A rollback may undo one."""
         self.written = 0
@@ -281,9 +284,12 @@ class Rows:
         if (number := self.numbers.get(name) or self._number(name)) is None:
             return None
         first = number << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
-        return self.run(_PEEK, (first, key)).get  # type: ignore[no-any-return]
+        if (row := self.run(_PEEK, (first, key)).get) and row[0][:1] == REFERS:
+            return self.large.read(row[0]), row[1], row[2]
+        return row  # type: ignore[no-any-return]
 
-    def _find(self, at: At) -> Entry | None:
+    def find(self, at: At) -> Entry | None:
+        """Return a key's row. It may have expired, and has only the reference of a large value."""
         name, key, spot = at
         if (number := self.numbers.get(name) or self._number(name)) is None:
             return None
@@ -294,8 +300,12 @@ class Rows:
 
     def get(self, at: At, now: float) -> Entry | None:
         """Return a key's entry, or None if it is absent."""
-        entry = self._find(at)
-        return entry if entry is not None and entry.deadline > now else None
+        entry = self.find(at)
+        return self._whole(entry) if entry is not None and entry.deadline > now else None
+
+    def _whole(self, entry: Entry) -> Entry:
+        is_large = entry.value[:1] == REFERS
+        return entry._replace(value=self.large.read(entry.value)) if is_large else entry
 
     def use(self, at: At, now: float) -> None:
         """Let eviction spare an entry, as a read does."""
@@ -311,8 +321,9 @@ class Rows:
         settings = self.settings
         if (
             settings.has_rules
+            or len(value) >= LARGE_BYTES
             or 2 * len(value) > settings.limit
-            or value[:1] == COLLECTION
+            or value[:1] in (COLLECTION, REFERS)
             or (number := self.numbers.get(name)) is None
         ):
             return False
@@ -357,7 +368,7 @@ class Rows:
         self, at: At, value: bytes, expiry: float, tags: Sequence[str] | None, now: float
     ) -> Entry:
         """Store an entry. With None for `tags`, it keeps those that it has."""
-        of, old = self._map(at[0]), self._find(at)
+        of, old = self._map(at[0]), self.find(at)
         self.end_load(at)
         if old is not None and old.deadline <= now:
             self._remove(of, [old], "expired", now)
@@ -436,9 +447,9 @@ class Rows:
     def remove(self, at: At, now: float, kind: str = "removed") -> Entry | None:
         """Remove a key, and return its entry if it was present. `kind` is that of its event."""
         self.end_load(at)
-        if (entry := self._find(at)) is None:
+        if (entry := self.find(at)) is None:
             return None
-        return entry if self._remove(self._map(at[0]), [entry], kind, now) else None
+        return self._whole(entry) if self._remove(self._map(at[0]), [entry], kind, now) else None
 
     def end_load(self, at: At) -> None:
         """Take from a running load of the key the right to store its result."""
@@ -466,12 +477,15 @@ class Rows:
         head = head_of(entry.value)
         if head is None and old is not None and is_collection(old.value):
             self.items.clear(entry.id)
-        bulk = head and head.bytes
+        if old is not None:
+            self.written += self.large.release(old.value)
+        held, bulk = self.large.write(entry.value, self._header.new_stamp())
+        bulk = head.bytes if head else bulk
         self.run(
             "insert into entries values (?1, nullif(?2, 9e999), ?2, nullif(?3, ?2), ?4, ?5, ?6, ?7, ?8)"
             " on conflict do update set due = excluded.due, deadline = ?2, expiry = excluded.expiry,"
             " version = ?4, terms = ?5, bulk = ?6, value = ?8",
-            (entry.id, deadline, entry.expiry, entry.version, terms, bulk, entry.key, entry.value),
+            (entry.id, deadline, entry.expiry, entry.version, terms, bulk, entry.key, held),
         )
 
     def _set_terms(
@@ -508,6 +522,8 @@ class Rows:
                 self._drop_terms(of, entry.id, decode(entry.terms))
             if entry.value[:1] == COLLECTION:
                 self.items.clear(entry.id)
+            elif entry.value:
+                self.written += self.large.release(entry.value)
             is_live = entry.deadline > now and kind != "expired"
             self._report(of, entry, kind if is_live else "expired", now)
             count += is_live
@@ -523,7 +539,7 @@ class Rows:
         if kind in ("expired", "evicted"):
             self.run(f"update maps set {kind} = {kind} + 1 where number = ?", (of.number,))
         if of.is_followed:
-            self._log(of, kind, entry.key, entry.value, now)
+            self._log(of, kind, entry.key, self.large.read(entry.value), now)
 
     # -- many entries --------------------------------------------------------------------------
 
@@ -535,7 +551,7 @@ class Rows:
         with_values: bool = True,
         source: str = "entries",
     ) -> list[Entry]:
-        """Return entries. Without their values, collections still have their heads."""
+        """Return rows, as `find` does. Without their values, they still have heads and references."""
         query = f"select {_COLUMNS if with_values else _LEAN} from {source} where {condition}"
         return list(map(_entry, self.run(query, values).fetchall()))
 
@@ -590,7 +606,7 @@ class Rows:
         return int(self.run(query, (self._number(name), low, high, limit)).fetchall()[0][0])
 
     def remove_each(self, name: str, entries: Sequence[Entry], kind: str, now: float) -> int:
-        """Remove entries of one map, and return how many had not expired. Running loads go on."""
+        """Remove rows of one map, and return how many had not expired. Running loads go on."""
         if not entries:
             return 0
         of = self._map(name)
@@ -610,7 +626,7 @@ class Rows:
         """Give all entries of a `page` the terms of the fields that their map indexes now."""
         of, (condition, values, rest) = self._map(name), self._page(name, after, limit, b"")
         for entry in self._select(condition, values):
-            terms = self._set_terms(of, entry, entry, entry.tags)
+            terms = self._set_terms(of, self._whole(entry), entry, entry.tags)
             self._count(0)
             # The value is named, so that the trigger counts the bytes of the terms.
             self.run("update entries set terms = ?, value = value where id = ?", (terms, entry.id))
@@ -633,17 +649,23 @@ class Rows:
                 )
         for number, entries in expired.items():
             self.remove_each(self._map_by_number(number).name, entries, "expired", now)
-        return self.items.purge(limit) or limit in (len(due), record_count)
+        has_more = self.items.purge(limit) | self.large.purge(self._spare_bytes_max, limit)
+        return has_more or limit in (len(due), record_count)
+
+    @property
+    def _spare_bytes_max(self) -> int:
+        return min(SPARE_BYTES_MAX, self.settings.limit >> 7)
 
     def _purged_at(self, entry: Entry, now: float) -> float:
         return entry.deadline
 
     def has_due(self, now: float) -> bool:
-        """Return whether `purge` would find an entry, a record or an item."""
+        """Return whether `purge` would find an entry, a record, an item or a file."""
         query = """select exists (select 1 from entries where due <= ?1)
             or exists (select 1 from records where deadline <= ?1)
-            or exists (select 1 from collections where entry is null)"""
-        return bool(self.run(query, (now,)).get)
+            or exists (select 1 from collections where entry is null)
+            or (select total(size) from spare_files) > ?2"""
+        return bool(self.run(query, (now, self._spare_bytes_max)).get)
 
     def sample(self, name: str, share: float, limit: int) -> list[tuple[int, int, int, float]]:
         """Return the spot, version, bytes and deadline of entries, from a share of the way through a map."""

@@ -1,4 +1,4 @@
-"""The tables of a shard, in format 2 of the store. docs/internals/store.md describes them."""
+"""The tables of a shard, in format 3 of the store. docs/internals/store.md describes them."""
 
 from typing import Final
 
@@ -14,7 +14,7 @@ def weight(row: str) -> str:
     """Return the expression for the bytes that an entry counts as.
 
     Pages are about two thirds full. The rounding spares most overwrites a change of the map's sum.
-    `bulk` has the bytes of a collection's items, and is null for a value.
+    `bulk` has the bytes of a collection's items or of a large value's file, and is otherwise null.
     """
     terms = f"coalesce(2 * length({row}.terms), 0)"
     own = f"((length({row}.key) + length({row}.value) + {terms} + 48) | 31) * 3 / 2"
@@ -58,6 +58,7 @@ SCHEMA: Final = f"""
         id integer primary key, due real, deadline real, expiry real, version int, terms blob,
         bulk int, key blob not null, value blob);
     create index entries_due on entries (due) where due is not null;
+    create table spare_files (number integer primary key autoincrement, size int);
     create table terms (map int, term blob, id int, primary key (map, term, id)) without rowid;
     {ITEMS}
     create table records (space text, key blob, deadline real, due real, value blob);

@@ -27,6 +27,8 @@ with suppress(ImportError):  # Windows has no `fcntl`, and only stores in memory
 
 FILE: Final = "rows.sqlite"
 FILES: Final = frozenset({FILE, f"{FILE}-wal", f"{FILE}-shm"})
+LARGE: Final = "large"
+"""The folder of a generation's large values."""
 
 # No mmap: SQLite maps the file anew after each write of another process, and a truncated file would crash us.
 SETTINGS: Final = "pragma synchronous = off; pragma temp_store = memory; pragma cache_size = -512;"
@@ -41,7 +43,7 @@ class BusyError(Exception):
 
 
 class DamagedError(Exception):
-    """A generation has lost a file, or the end of its write-ahead log."""
+    """A generation has lost a file, a large value, or the end of its write-ahead log."""
 
 
 class ShardFile:
@@ -52,7 +54,7 @@ class ShardFile:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
+        self.folder, self._log = folder, folder / f"{FILE}-wal"
         try:
             if not set(os.listdir(folder)) >= FILES:  # noqa: PTH208  # Only the names count.
                 raise FileNotFoundError
@@ -86,7 +88,7 @@ class ShardFile:
     def log_bytes(self) -> int:
         """Return the size of the write-ahead log."""
         with suppress(FileNotFoundError):
-            return (self.folder / f"{FILE}-wal").stat().st_size
+            return self._log.stat().st_size
         return 0
 
     def close(self) -> None:
@@ -124,8 +126,13 @@ def remove_entries(life: Path) -> bool:
     try:
         for folder in life.glob("[0-9]*.[0-9]*"):
             with closing(ShardFile(folder)) as file:
-                file.connection.execute("delete from terms; delete from entries")
-    except (DamagedError, apsw.Error):
+                file.connection.execute(
+                    "delete from terms; delete from entries; delete from spare_files;"
+                    " update collections set entry = null"
+                )
+            for path in (folder / LARGE).iterdir():
+                path.unlink()
+    except (DamagedError, apsw.Error, OSError):
         return False
     return True
 
@@ -190,8 +197,14 @@ def _create(folder: Path, source: Path | None) -> None:
     """Make the files of a generation, empty or with the rows of `source`."""
     folder.mkdir(0o700, exist_ok=True)
     (folder / FILE).touch(0o600)  # SQLite gives the other files the same mode.
+    (folder / LARGE).mkdir(0o700)
     if source is not None:
         _copy(source, folder)
+        for path in source.glob(f"{LARGE}/*"):
+            with suppress(
+                FileNotFoundError
+            ):  # It was spare. Otherwise its reader finds the damage.
+                shutil.copy(path, folder / LARGE)
     with closing(_connect(folder / FILE)) as connection:
         connection.execute(SCHEMA if source is None else "").fetchall()
         connection.execute("pragma journal_mode = wal; select count(*) from maps").fetchall()

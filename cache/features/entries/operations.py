@@ -56,7 +56,7 @@ class Forget(Operation[bool], frozen=True):
     def apply(self, rows: Rows, now: float) -> bool:
         if not self.keeps_load:
             return rows.remove(self.at, now) is not None
-        entry = rows.get(self.at, now)
+        entry = rows.find(self.at)
         return entry is not None and rows.remove_each(self.at[0], [entry], "removed", now) > 0
 
 

@@ -124,3 +124,16 @@ async def test_a_member_with_a_lower_replica_count_leaves_no_key_with_a_single_r
     await cluster.wait_for_convergence(2)
 
     assert len(KEYS) == await cluster.member(0).map("users").size()
+
+
+@cluster_test("simulated", size=2, replica_count=2, partition_count=6, data_dir="kept")
+async def test_large_values_in_files_reach_a_new_member_and_outlast_their_owner(cluster):
+    pages = {number: bytes([number]) * 50_000 for number in range(30)}
+    await cluster.member(0).map("pages").set_many(pages)
+
+    await cluster.add_member()
+    await cluster.wait_for_convergence(3)
+    await cluster.kill(0)
+    await cluster.wait_for_convergence(2)
+
+    assert pages == await cluster.member(2).map("pages").get_many(pages)

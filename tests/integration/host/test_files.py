@@ -23,7 +23,7 @@ NEW = dict.fromkeys(OLD, "new")
 
 def test_only_the_user_can_read_them(url, folder):
     with SyncCache.open(url) as shop:
-        shop.set_many(OLD)
+        shop.set_many({**OLD, "page": bytes(100_000)})
         modes = {stat.S_IMODE(path.stat().st_mode) & 0o077 for path in folder.rglob("*")}
 
     assert {0} == modes
@@ -42,7 +42,7 @@ def test_the_store_of_a_newer_release_is_refused_and_kept(url, folder):
     with SyncCache.open(url) as shop:
         shop.set("key", 1)
     (header,) = folder.glob("*/header")
-    header.write_bytes(newer := header.read_bytes().replace(b"store 2\n", b"store 3\n", 1))
+    header.write_bytes(newer := header.read_bytes().replace(b"store 3\n", b"store 4\n", 1))
 
     with pytest.raises(ConfigError, match="another release"):
         SyncCache.open(url).get("key")
@@ -110,6 +110,18 @@ def test_a_damaged_file_gives_misses_and_no_old_value(start, url, folder, damage
         assert OLD == shop.get_many(OLD)
 
 
+@pytest.mark.parametrize("damage", [overwrite_the_start, cut_in_half, remove])
+def test_a_damaged_large_value_is_a_miss(url, folder, damage):
+    with SyncCache.open(url) as shop:
+        shop.set("page", bytes(100_000))
+        (path,) = folder.rglob("large/*")
+        damage(path, random.Random(1))
+
+        assert shop.get("page") is None
+        shop.set("page", b"new" * 100_000)
+        assert b"new" * 100_000 == shop.get("page")
+
+
 def mount_small_disk(_, folder):
     """Give this process alone a file system of 24 MiB. Return False if that is not allowed."""
     library, user, group = ctypes.CDLL(None), os.geteuid(), os.getegid()
@@ -144,9 +156,9 @@ def free_the_disk(_, folder):
     (folder / "other").unlink()
 
 
-def write_pages(shop, count):
+def write_pages(shop, count, size=10_000):
     for number in range(count):
-        shop.set(f"page{number}", bytes(10_000))
+        shop.set(f"page{number}", bytes(size))
 
 
 def test_the_default_limit_fits_the_disk(cramped):
@@ -156,12 +168,13 @@ def test_the_default_limit_fits_the_disk(cramped):
     assert bytes(10_000) == cramped.get("page2999")
 
 
-def test_a_full_disk_refuses_writes_and_takes_deletes(cramped, folder):
+@pytest.mark.parametrize("size", [10_000, 100_000])
+def test_a_full_disk_refuses_writes_and_takes_deletes(cramped, folder, size):
     cramped.set_many(OLD)
     cramped.run(fill_the_disk, folder)
 
     with pytest.raises(OverloadedError, match="is full"):
-        cramped.run(write_pages, 6000)
+        cramped.run(write_pages, 6000, size)
     assert OLD == cramped.get_many(list(OLD))
     for key in list(OLD)[:100]:
         cramped.delete(key)

@@ -17,7 +17,8 @@ MIB = 1 << 20
 
 def bytes_of_rows(folder):
     """Return the size of the files that grow with the entries."""
-    return sum(path.stat().st_blocks * 512 for path in folder.rglob("*.sqlite*"))
+    paths = [*folder.rglob("*.sqlite*"), *folder.rglob("large/*")]
+    return sum(path.stat().st_blocks * 512 for path in paths)
 
 
 @pytest.mark.parametrize("size", [20, 1000, 3000, 100_000])

@@ -158,7 +158,7 @@ def pause_inside_a_write(shop, key):
 
 def test_the_others_go_on_past_a_process_that_is_paused_inside_a_write(start, shop):
     sleeper = start()
-    sleeper.set_many(ENTRIES)
+    sleeper.set_many(ENTRIES | (pages := {number: os.urandom(40_000) for number in range(100)}))
     sleeper.begin(pause_inside_a_write, "session:1")
     until(sleeper.is_paused)
 
@@ -169,6 +169,7 @@ def test_the_others_go_on_past_a_process_that_is_paused_inside_a_write(start, sh
     with pytest.raises(BusyError, match="replaced"):
         sleeper.result()
     assert {**ENTRIES, "session:1": "newer"} == sleeper.get_many(list(ENTRIES))
+    assert pages == shop.get_many(pages)
 
 
 class WorkInside(Operation, frozen=True):
@@ -215,7 +216,7 @@ def test_a_process_that_is_paused_inside_a_read_lets_no_file_grow_for_ever(start
     until(sleeper.is_paused)
 
     def largest_file_after_a_write():
-        shop.set("page", os.urandom(200_000))
+        shop.hash("page").set("body", os.urandom(200_000))
         return max(path.stat().st_size for path in folder.rglob("*.sqlite*"))
 
     until(lambda: largest_file_after_a_write() > 10 << 20)

@@ -1,0 +1,120 @@
+"""Keeps each large value in a file of its own, because SQLite would write it twice, a page at a time.
+
+Its entry holds a *reference* instead. The file of a removed value is *spare*, and a later transaction writes
+over it, which takes a third of the time of a new file. Only the holder of the shard's lock writes or removes
+a file, and never one to which a committed row refers. So a kill or a rollback loses nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from contextlib import suppress
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from cache.store.records import Run
+from cache.store.shards import LARGE, BusyError, DamagedError
+
+LARGE_BYTES: Final = 32 << 10
+"""The size from which a file is faster."""
+
+REFERS: Final = b"\xff"
+"""The first byte of a reference. A value that begins with it gets a file, too, so none can pass for one."""
+
+REFERENCE: Final = struct.Struct(">cQQQQ")
+"""`REFERS`, the file's number, its size, a seed that no other write has, and the checksum with that seed."""
+
+BLOCK_BYTES: Final = 4096
+
+SPARE_BYTES_MAX: Final = 2 << 20
+"""The spare files that a shard keeps. A limit below 256 MiB has less."""
+
+
+class LargeValues:
+    """The files beside one shard's database, whose path is empty in memory."""
+
+    def __init__(self, run: Run, database: str) -> None:
+        self._run = run
+        self._folder = database and os.path.join(os.path.dirname(database), LARGE)  # noqa: PTH118, PTH120
+        self._missed = b""
+        self.released: set[int] = set()
+        """The files that the running transaction has made spare. Their rows come back after a rollback."""
+
+    def write(self, value: bytes, seed: int) -> tuple[bytes, int | None]:
+        """Return what an entry holds for a value, and the bytes that it takes outside the entry."""
+        if not (self._folder and (len(value) >= LARGE_BYTES or value[:1] == REFERS)):
+            return value, None
+        path = f"{self._folder}/{(number := self._take(len(value)))}"
+        try:
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+        except FileNotFoundError:
+            raise DamagedError("its folder of large values is gone") from None
+        try:
+            rest = memoryview(value)
+            while rest:
+                rest = rest[os.write(descriptor, rest) :]
+            os.ftruncate(descriptor, len(value))
+        except OSError:
+            os.ftruncate(descriptor, 0)  # A full disk gets its space back.
+            raise
+        finally:
+            os.close(descriptor)
+        checksum = xxh3_64_intdigest(value, seed)
+        return REFERENCE.pack(REFERS, number, len(value), seed, checksum), len(value) + BLOCK_BYTES
+
+    def _take(self, size: int) -> int:
+        query = "select number from spare_files order by abs(size - ?) limit ?"
+        spare = self._run(query, (size, len(self.released) + 1)).fetchall()
+        number: int | None = next((one for (one,) in spare if one not in self.released), None)
+        if number is None:  # After a rollback, the same number comes again, and so no file is lost.
+            number = self._run(
+                "insert into spare_files default values"
+            ).connection.last_insert_rowid()
+        self._run("delete from spare_files where number = ?", (number,))
+        return number
+
+    def read(self, held: bytes) -> bytes:
+        """Return the value for what an entry holds.
+
+        Raises:
+            BusyError: the file has been reused since the snapshot began.
+            DamagedError: a later snapshot has the same reference, so that was not the cause.
+        """
+        if held[:1] != REFERS or not self._folder:
+            return held
+        _, number, size, seed, checksum = REFERENCE.unpack(held)
+        with suppress(FileNotFoundError):
+            descriptor = os.open(f"{self._folder}/{number}", os.O_RDONLY)
+            try:
+                value = os.read(descriptor, size)
+            finally:
+                os.close(descriptor)
+            if xxh3_64_intdigest(value, seed) == checksum:
+                return value
+        if held == self._missed:
+            raise DamagedError("the file of a large value has changed or is gone")
+        self._missed = held
+        raise BusyError("a large value was replaced")
+
+    def release(self, held: bytes) -> int:
+        """Make the file of an entry spare, if it has one, and return its size."""
+        if held[:1] != REFERS or not self._folder:
+            return 0
+        _, number, size, _, _ = REFERENCE.unpack(held)
+        self.released.add(number)
+        self._run("insert into spare_files values (?, ?)", (number, size))
+        return int(size)
+
+    def purge(self, room: int, limit: int) -> bool:
+        """Remove up to `limit` of the spare files beyond `room` bytes. Return whether there were any."""
+        sums = "select number, sum(size) over (order by size, number) as bytes from spare_files"
+        query = f"select number from ({sums}) where bytes > ? order by bytes desc limit ?"  # noqa: S608
+        beyond = self._run(query, (room, limit)).fetchall() if self._folder else ()
+        for (number,) in beyond:
+            if number not in self.released:
+                with suppress(FileNotFoundError):
+                    os.unlink(f"{self._folder}/{number}")  # noqa: PTH108
+                self._run("delete from spare_files where number = ?", (number,))
+        return bool(beyond)
