@@ -18,7 +18,7 @@ from typing import Any
 import cache
 from benchmarks import report
 from benchmarks.measure import measure, shortened
-from benchmarks.processes import Child, SideError
+from benchmarks.processes import Servers, SideError
 from benchmarks.row import Row
 from benchmarks.rows import FAMILIES
 
@@ -68,14 +68,14 @@ def run(families: list[list[Row]], options: argparse.Namespace) -> dict[str, Any
     print(command, "on", results["machine"], flush=True)
     import_store()
     for family in families:
-        servers: dict[Any, Child] = {}
+        servers: Servers = {}
         try:
             for row in map(shortened, family) if options.quick else family:
                 rows[row.name] = result_of(row, options.seed, servers)
                 options.json.write_text(json.dumps(results))
                 print(report.lines(row.name, rows[row.name]), flush=True)
         finally:
-            for server in servers.values():
+            for server in filter(None, servers.values()):
                 server.close()
     met, failed = sum(map(report.is_met, rows.values())), sum("error" in it for it in rows.values())
     print(
@@ -93,7 +93,7 @@ def import_store() -> None:
         store.set("key", 0)
 
 
-def result_of(row: Row, seed: int, servers: dict[Any, Child]) -> report.Result:
+def result_of(row: Row, seed: int, servers: Servers) -> report.Result:
     began, result = time.monotonic(), {name: getattr(row, name) for name in DECLARED}
     try:
         result["runs"] = [measure(row, size, seed, servers) for size in row.sizes]

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from statistics import median
 from typing import Any
 
-from benchmarks.processes import Child
+from benchmarks.processes import Child, Servers
 from benchmarks.row import Case, Row
 from benchmarks.trials import Round
 
@@ -22,7 +22,7 @@ def shortened(row: Row) -> Row:
     return dataclasses.replace(row, sizes=sizes, rounds=min(row.rounds, 3), seconds=row.seconds / 2)
 
 
-def measure(row: Row, size: int, seed: int, servers: dict[Any, Child]) -> dict[str, Any]:
+def measure(row: Row, size: int, seed: int, servers: Servers) -> dict[str, Any]:
     """Return the figures of one size, as they are stored."""
 
     def with_work(side: Callable[[Case], Any]) -> Callable[[Case], Any]:

@@ -25,6 +25,9 @@ from benchmarks.trials import Round, Trial
 
 LIBC = ctypes.CDLL(None)
 
+Servers = dict[Any, "Child | None"]
+"""The shared servers of a family, by function and arguments. None has failed to start."""
+
 
 class SideError(Exception):
     """A side has raised, died or hung."""
@@ -33,9 +36,7 @@ class SideError(Exception):
 class Child:
     """A fork of the runner that calls `make(case)`, and then obeys the runner."""
 
-    def __init__(
-        self, make: Callable[[Case], Any], size: int, seed: int, servers: dict[Any, Child]
-    ) -> None:
+    def __init__(self, make: Callable[[Case], Any], size: int, seed: int, servers: Servers) -> None:
         self._seed, self._servers, self._used = seed, servers, list[Child]()
         self._memory = Path(tempfile.mkdtemp(prefix="bench", dir="/dev/shm"))
         self._disk = Path(tempfile.mkdtemp(prefix="bench", dir="/var/tmp"))
@@ -44,9 +45,9 @@ class Child:
         if (pid := os.fork()) == 0:
             self._pipe.close()
             case = Case(size, Random(seed), self._memory, self._disk, lambda *it: _ask(pipe, it))
-            _live(pipe, lambda: _obey(make(case), pipe), os.getpid())
+            _live(pipe, lambda: _obey(make, case, pipe), os.getpid())
         pipe.close()
-        self._process = psutil.Process(pid)
+        self._process, self.value = psutil.Process(pid), None
         try:
             self.value = self._receive()
         except BaseException:
@@ -77,6 +78,10 @@ class Child:
 
     def close(self) -> None:
         """End its processes, and remove its folders."""
+        if self.value is not None:
+            with suppress(OSError):
+                self._pipe.send(None)
+                self._pipe.poll(PATIENCE)
         for process in reversed(self._tree()):
             with suppress(psutil.NoSuchProcess):
                 process.kill()
@@ -97,7 +102,9 @@ class Child:
             except (EOFError, TimeoutError) as error:
                 kind, content = "error", f"the process has died or hangs: {error!r}"
             if kind == "error":
-                log = "".join(path.read_text()[-2000:] for path in self._disk.glob("log"))
+                log = "".join(
+                    path.read_text(errors="replace")[-2000:] for path in self._disk.glob("log")
+                )
                 raise SideError(log + content.strip())
             if kind == "value":
                 return content
@@ -105,12 +112,15 @@ class Child:
 
     def _server(self, make: Callable[..., Any], *arguments: Any) -> Child:
         if (key := (make, arguments)) not in self._servers:
+            self._servers[key] = None
             self._servers[key] = Child(
                 lambda case: make(case, *arguments), 0, self._seed, self._servers
             )
-        if self._servers[key] not in self._used:
-            self._used.append(self._servers[key])
-        return self._servers[key]
+        if (server := self._servers[key]) is None:
+            raise SideError(f"{make.__name__} has failed to start for an earlier row")
+        if server not in self._used:
+            self._used.append(server)
+        return server
 
 
 def _next_message(pipe: Connection) -> tuple[str, Any]:
@@ -141,20 +151,24 @@ def _live(pipe: Connection, body: Callable[[], object], group: int) -> NoReturn:
         os._exit(1)
 
 
-def _obey(made: Any, pipe: Connection) -> None:
+def _obey(make: Callable[[Case], Any], case: Case, pipe: Connection) -> None:
     """Hand a server's address to the runner, or run a trial in its workers."""
-    if not isinstance(made, Trial):
-        pipe.send(("value", made))
-        pipe.recv()
-    gc.freeze()  # A collection of the set-up's objects would fall into some rounds only.
-    workers = []
-    for number in range(1, made.workers):
-        ours, theirs = multiprocessing.Pipe()
-        if os.fork() == 0:
-            _live(theirs, lambda: _work(made, number, theirs, []), os.getpgrp())  # noqa: B023
-        theirs.close()
-        workers.append(ours)
-    _work(made, 0, pipe, workers)
+    with case.at_end, (case.disk / "log").open("ab") as log:
+        for stream in (1, 2):
+            os.dup2(log.fileno(), stream)
+        if not isinstance(made := make(case), Trial):
+            pipe.send(("value", made))
+            pipe.recv()
+            return
+        gc.freeze()  # A collection of the set-up's objects would fall into some rounds only.
+        workers = []
+        for number in range(1, made.workers):
+            ours, theirs = multiprocessing.Pipe()
+            if os.fork() == 0:
+                _live(theirs, lambda: _work(made, number, theirs, []), os.getpgrp())  # noqa: B023
+            theirs.close()
+            workers.append(ours)
+        _work(made, 0, pipe, workers)
 
 
 def _work(trial: Trial, number: int, pipe: Connection, workers: list[Connection]) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import shutil
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -16,6 +18,8 @@ from benchmarks.trials import Trial
 
 PATIENCE = 90.0
 """Seconds after which a start, a round or a wait counts as hung."""
+
+COMMAND = (sys.executable, "-m", "cache")
 
 
 @dataclass
@@ -31,12 +35,12 @@ class Case:
     """An empty folder on disk."""
     shared: Callable[..., Any]
     """`shared(function, *arguments)` returns `function(case, *arguments)`, made once for the family."""
+    at_end: ExitStack = field(default_factory=ExitStack)
+    """The steps that a shared server needs before it is killed."""
 
     def start(self, *command: object, **options: Any) -> subprocess.Popen[bytes]:
-        """Start a program. Its output goes to a log, which the row shows if it fails."""
-        with (self.disk / "log").open("ab") as log:
-            options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
-            return subprocess.Popen([program(str(command[0])), *map(str, command[1:])], **options)
+        """Start a program. Like the side's own output, its output is shown if the row fails."""
+        return subprocess.Popen(_arguments(*command), stdin=subprocess.DEVNULL, **options)
 
     def serve(self, port: int, *command: object, **options: Any) -> int:
         """Start a server, and return its `port` when it listens there."""
@@ -93,14 +97,25 @@ def program(name: str) -> str:
     return path
 
 
+def output(*command: object) -> str:
+    """Run a program to its end."""
+    return subprocess.check_output(_arguments(*command), text=True)
+
+
+def _arguments(name: object, *arguments: object) -> list[str]:
+    return [program(str(name)), *map(str, arguments)]
+
+
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         return probe.getsockname()[1]
 
 
-def until(condition: Callable[[], object], *, pause: float = 0.005) -> None:
+def until(condition: Callable[[], Any], *, pause: float = 0.005) -> Any:
+    """Return the first true result."""
     deadline = time.monotonic() + PATIENCE
-    while not condition():
+    while not (result := condition()):
         if time.monotonic() > deadline:
             raise TimeoutError(f"{condition.__qualname__} is still false after {PATIENCE:g} s")
         time.sleep(pause)
+    return result

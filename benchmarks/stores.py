@@ -65,6 +65,9 @@ class RedisPy:
     def set(self, key: str, value: bytes, ttl: int) -> Any:
         return self.client.set(key, value, ex=ttl)
 
+    def lock(self, key: str) -> Any:
+        return self.client.lock(f"lock:{key}", timeout=10)
+
     def get_many(self, keys: list[str]) -> dict[str, bytes]:
         return dict(zip(keys, self.client.mget(keys), strict=True))
 
@@ -128,6 +131,9 @@ class Diskcache:
 
     def set(self, key: str, value: object, ttl: int) -> None:
         self.client.set(key, value, ttl)
+
+    def lock(self, key: str) -> Any:
+        return diskcache.Lock(self.client, f"lock:{key}", expire=10)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         return {key: self.get(key) for key in keys}

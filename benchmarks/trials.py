@@ -18,6 +18,8 @@ T = TypeVar("T")
 
 STRETCH = 50e-6
 """Of faster calls than this, only one in a stretch is timed alone, so that the clock costs little."""
+WARM_UP = 0.2
+"""The seconds for up to 100 calls before the first round."""
 
 
 class Round(NamedTuple):
@@ -74,8 +76,12 @@ class Calls(Trial):
         self.arguments = iter(self.arguments)
         for _ in range(worker * 601):
             next(self.arguments)
-        for _ in range(100 * (self.workers > 1)):  # A fork opens its own files and connections.
-            self.call(next(self.arguments))
+        # A process opens its files and connections lazily, which a short round might not finish.
+        until = perf_counter() + WARM_UP
+        for _ in range(100 * (self.before is None)):
+            wait(self.call(next(self.arguments)))
+            if perf_counter() > until:
+                break
 
     def prepare(self) -> None:
         """Call `before`."""

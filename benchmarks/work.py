@@ -83,6 +83,21 @@ def incr(store: Any, case: Case, *, kind: Kind = Calls) -> Calls:
     )
 
 
+def lock(store: Any, case: Case) -> Calls:
+    """Take and free locks that nobody else wants."""
+
+    def hold(key: str) -> bool:
+        with store.lock(key):
+            return True
+
+    def excludes(key: str, _: object) -> bool:
+        with store.lock(key):
+            is_held = store.lock(key).locked()
+        return is_held and not store.lock(key).locked()
+
+    return Calls(hold, inputs.keys(case.random, case.size), excludes)
+
+
 def hit(decorate: Callable[[Any], Any], case: Case, *, draw: Draw, kind: Kind = Calls) -> Calls:
     """Call a decorated function with 200 arguments that it has seen."""
     _RESULTS.update({key: draw(case.random, case.size) for key in inputs.keys(case.random, 200)})

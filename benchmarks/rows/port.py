@@ -1,0 +1,60 @@
+"""The Redis port of one `cache node` beside redis-server, under redis-benchmark with 50 connections."""
+
+from __future__ import annotations
+
+import csv
+from functools import partial
+
+import redis
+
+from benchmarks import stores
+from benchmarks.row import COMMAND, Case, Row, free_port, output
+from benchmarks.trials import Round, Trial, require
+
+CONNECTIONS = 50
+KEYS = [f"key:{number:012}" for number in range(1000)]
+"""The keys that redis-benchmark draws."""
+
+
+def node(case: Case) -> int:
+    port = free_port()
+    options = ("--bind", "127.0.0.1:0", "--resp-bind", f"127.0.0.1:{port}")
+    return case.serve(port, *COMMAND, "node", *options, "--resp-password", "none")
+
+
+class Load(Trial):
+    """Runs of redis-benchmark, which fails at an error reply. Each has as many calls as should fit."""
+
+    def __init__(self, port: int, case: Case, *, command: str, pipeline: int) -> None:
+        self._client, self._value = redis.Redis(port=port), case.random.randbytes(case.size)
+        self._client.mset(dict.fromkeys(KEYS, self._value))
+        self._is_read, self._step, self._rate = command == "GET", CONNECTIONS * pipeline, 0.0
+        self._options = ("-h", "127.0.0.1", "-p", port, "-c", CONNECTIONS, "-P", pipeline, "--csv")
+        self._options += ("-t", command, "-r", len(KEYS), "-d", case.size)
+
+    def run(self, seconds: float, *, is_first: bool) -> Round:  # noqa: D102
+        calls = self._step * int(max(4000, seconds * self._rate) / self._step)
+        lines = output("redis-benchmark", *self._options, "-n", calls).splitlines()
+        (figures,) = csv.DictReader(lines[-2:])
+        self._rate, values = float(figures["rps"]), set(self._client.mget(KEYS))
+        require((values == {self._value}) == self._is_read, "the keys", values)
+        require(set(map(len, values)) == {len(self._value)}, "the keys", values)
+        return Round(calls, 0, calls / self._rate, [float(figures["p99_latency_ms"]) / 1000])
+
+
+ROWS = [
+    Row(
+        f"`{command}`{label}",
+        "Redis port",
+        (100, 1000),
+        "bytes",
+        ours=lambda case: case.shared(node),
+        peers={"redis-server": lambda case: case.shared(stores.redis_server)},
+        work=partial(Load, command=command, pipeline=pipeline),
+        goal=goal,
+        seconds=0.15,
+        rounds=3,
+    )
+    for label, pipeline, goal in [("", 1, 0.5), (", 16 in a pipeline", 16, 0.2)]
+    for command in ("GET", "SET")
+]
