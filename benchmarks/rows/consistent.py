@@ -22,7 +22,7 @@ from benchmarks.trials import AsyncCalls, Calls, wait
 
 def ours(case: Case) -> Any:
     store = cache.open(worker_url(case, is_on_disk=True))
-    wait(store.start())
+    wait(store.get("starts the worker"))
     return store.node.consistent.map(case.disk.name)
 
 
