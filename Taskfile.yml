@@ -108,51 +108,11 @@ tasks:
 
   soak:
     desc: Steady load on real processes while memory, files and tasks are watched (SOAK_SECONDS=1800)
-    cmds: ['{{.PYTHON}} benchmarks/soak.py --seconds {{.SOAK_SECONDS | default "1800"}} {{.CLI_ARGS}}']
+    cmds: ['{{.PYTHON}} -m benchmarks.soak --seconds {{.SOAK_SECONDS | default "1800"}} {{.CLI_ARGS}}']
 
   bench:
     desc: Each feature beside its fastest peer (eight minutes); after --, --only REGEX and --quick run a few rows, and --write updates the manual
     cmds: ["{{.PYTHON}} -m benchmarks {{.CLI_ARGS}}"]
-
-  bench-setup:
-    internal: true
-    cmds: ['"{{.PYTHON}}" -m pip install -qq --group bench --group bench-local']
-
-  bench-host:
-    desc: The store of one host against redis-py
-    deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_host.py {{.CLI_ARGS}}"]
-
-  bench-cluster:
-    desc: A cluster against redis-py, a kill of a member, and reads during a join (under three minutes); arguments after --
-    deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_cluster.py {{.CLI_ARGS}}"]
-
-  bench-flight:
-    desc: Check that a key is loaded once when many processes request it
-    cmds: ["{{.PYTHON}} benchmarks/bench_flight.py {{.CLI_ARGS}}"]
-
-  bench-tasks:
-    desc: The bars of jobs, beside huey, Celery and DBOS; arguments after --
-    # These libraries pin other versions than the tests need, so they get their own environment.
-    cmds:
-      - '"{{.PYTHON}}" -m venv .venv-tasks'
-      - '"{{.PYTHON}}" -m pip --python .venv-tasks install -qq --editable . --group bench-tasks'
-      - ".venv-tasks/bin/python benchmarks/bench_task_bars.py {{.CLI_ARGS}}"
-
-  bench-raft:
-    desc: Consensus against etcd
-    deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_raft.py {{.CLI_ARGS}}"]
-
-  bench-membership:
-    desc: The failure detector with up to 1,000 members in virtual time (ten minutes and more; --quick after --)
-    deps: [bench-setup]
-    cmds: ["{{.PYTHON}} benchmarks/bench_membership.py {{.CLI_ARGS}}"]
-
-  bench-processes:
-    desc: Fifty member processes on this machine, a tenth of them killed
-    cmds: ["{{.PYTHON}} benchmarks/bench_processes.py {{.CLI_ARGS}}"]
 
   docs:
     desc: Build the searchable documentation with its API reference (serve it with python -m http.server -d site -b 127.0.0.1); a dead link fails it

@@ -86,4 +86,3 @@ nav:
       - internals/compatibility.md
       - internals/glossary.md
       - internals/dependencies.md
-      - benchmarks/README.md

@@ -1,4 +1,4 @@
-"""Looks for leaks under a steady load on real processes: `python benchmarks/soak.py --seconds 1800`.
+"""Looks for leaks under a steady load on real processes: `./task soak`.
 
 Three members with two replicas serve reads, writes with and without a time to live, deletes and increments.
 The resident size, open files and running tasks of each member are sampled. From the second to the last fifth
@@ -11,22 +11,18 @@ import argparse
 import asyncio
 import sys
 import time
-from pathlib import Path
 from random import Random
-from typing import Any, Final
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+import psutil
 
-from benchmarks.support import open_files, print_table, resident_bytes, write_json
-from cache.cluster.config import MIB, LimitsConfig
-from cache.testing.cluster import TestCluster
-from cache.testing.running import run_cluster
+from cache.cluster import LimitsConfig
+from cache.testing import TestCluster, run_cluster
 
-SAMPLE_INTERVAL: Final = 2.0
-KEYS: Final = 20_000
-CLIENTS: Final = 6
-MEMORY_LIMIT: Final = 32 * MIB
-GROWTH_MAX: Final = 0.05
+SAMPLE_INTERVAL = 2.0
+KEYS = 20_000
+CLIENTS = 6
+MIB = 2**20
+GROWTH_MAX = {"resident MiB": 0.05, "open files": 0.2, "tasks": 0.2}
 
 
 async def work(cluster: TestCluster, number: int, until: float, counts: list[int]) -> None:
@@ -43,97 +39,46 @@ async def work(cluster: TestCluster, number: int, until: float, counts: list[int
         counts[0] += 126
 
 
-def process_ids(cluster: TestCluster) -> list[int]:
-    """Return the process ids of the members."""
-    world: Any = cluster._world  # Any: the processes world
-    return [backend.process.pid for backend in world._members.values()]
-
-
-async def watch(cluster: TestCluster, until: float, samples: list[dict[str, Any]]) -> None:
-    """Sample every member periodically."""
+async def watch(cluster: TestCluster, until: float, samples: list[dict[str, float]]) -> None:
+    """Sample the largest figures of any member."""
     while time.monotonic() < until:
-        pids = process_ids(cluster)
+        processes = psutil.Process().children(recursive=True)
         readings = [await member.inspect("stats") for member in cluster.members]
         samples.append(
             {
-                "at": time.monotonic(),
-                "rss": [resident_bytes(pid) for pid in pids],
-                "files": [open_files(pid) for pid in pids],
-                "tasks": [reading["node.tasks"] for reading in readings],
+                "resident MiB": max(process.memory_info().rss for process in processes) / MIB,
+                "open files": max(process.num_fds() for process in processes),
+                "tasks": max(reading["node.tasks"] for reading in readings),
             }
         )
         await asyncio.sleep(SAMPLE_INTERVAL)
 
 
-def growth(samples: list[dict[str, Any]], what: str) -> tuple[float, float]:
-    """Return the largest value of any member in the second fifth of the run, and in the last fifth."""
-    fifth = max(1, len(samples) // 5)
-    early = samples[fifth : 2 * fifth] or samples
-    return (
-        max(max(sample[what]) for sample in early),
-        max(max(sample[what]) for sample in samples[-fifth:]),
-    )
-
-
-def main(arguments: argparse.Namespace) -> int:
-    samples: list[dict[str, Any]] = []  # Any: numbers
-    counts = [0]
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=1800.0)
+    seconds, samples, counts = parser.parse_args().seconds, list[dict[str, float]](), [0]
 
     async def scenario(cluster: TestCluster) -> None:
-        until = time.monotonic() + arguments.seconds
+        until = time.monotonic() + seconds
         async with asyncio.TaskGroup() as group:
             group.create_task(watch(cluster, until, samples))
             for number in range(CLIENTS):
                 group.create_task(work(cluster, number, until, counts))
 
+    limits = LimitsConfig(memory_bytes_max=32 * MIB)
     run_cluster(
-        scenario,
-        world="processes",
-        size=3,
-        replica_count=2,
-        partition_count=256,
-        limits=LimitsConfig(memory_bytes_max=MEMORY_LIMIT),
+        scenario, world="processes", size=3, replica_count=2, partition_count=256, limits=limits
     )
-    rows, good = [], True
-    for what, unit in (("rss", MIB), ("files", 1), ("tasks", 1)):
-        early, late = growth(samples, what)
-        grown = late / early - 1
-        good &= grown <= (GROWTH_MAX if what == "rss" else 0.2)
-        rows.append([what, f"{early / unit:.0f}", f"{late / unit:.0f}", f"{100 * grown:+.1f} %"])
-    print_table(
-        f"{arguments.seconds:.0f} s, {counts[0]:,} operations",
-        ["largest of any member", "second fifth", "last fifth", "growth"],
-        rows,
-    )
-    write_json(arguments.json, {"operations": counts[0], "samples": samples})
-    if arguments.plot:
-        plot(samples, arguments.plot)
-    return 0 if good else 1
-
-
-def plot(samples: list[dict[str, Any]], path: Path) -> None:
-    """Draw resident size against time."""
-    import matplotlib.pyplot as plt  # type: ignore[import-not-found, unused-ignore]  # Only for --plot.
-
-    start = samples[0]["at"]
-    for member in range(len(samples[0]["rss"])):
-        plt.plot(
-            [sample["at"] - start for sample in samples],
-            [sample["rss"][member] / MIB for sample in samples],
-            label=f"member {member}",
-        )
-    plt.xlabel("seconds")
-    plt.ylabel("resident size, MiB")
-    plt.ylim(bottom=0)
-    plt.legend()
-    plt.savefig(path)
+    print(f"{counts[0]:,} operations in {seconds:.0f} s")
+    fifth, has_leaked = max(1, len(samples) // 5), False
+    for name, growth_max in GROWTH_MAX.items():
+        early = max(sample[name] for sample in samples[fifth : 2 * fifth] or samples)
+        late = max(sample[name] for sample in samples[-fifth:])
+        print(f"{name}: {early:.0f} in the second fifth, {late:.0f} in the last")
+        has_leaked |= late > early * (1 + growth_max)
+    return has_leaked
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("--seconds", type=float, default=1800.0)
-    parser.add_argument("--plot", type=Path, help="draw a PNG (needs matplotlib)")
-    parser.add_argument("--json", type=Path, help="write the figures there")
-    raise SystemExit(main(parser.parse_args()))
+    sys.exit(main())

@@ -18,7 +18,6 @@ OUTSIDE: Final = (
     "ARCHITECTURE.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
-    "benchmarks/README.md",
 )
 RELATIVE_LINK: Final = re.compile(r"\[([^\]]*)\]\(([^)\s#:]+)(#[^)\s]*)?\)")
 

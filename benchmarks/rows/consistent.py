@@ -21,9 +21,12 @@ from benchmarks.trials import AsyncCalls, Calls, wait
 
 
 def ours(case: Case) -> Any:
+    async def open_map() -> Any:
+        await store.get("the first call connects")
+        return store.node.consistent.map(case.disk.name)
+
     store = cache.open(worker_url(case, is_on_disk=True))
-    wait(store.get("starts the worker"))
-    return store.node.consistent.map(case.disk.name)
+    return wait(open_map())
 
 
 def etcd_leader(case: Case) -> int:

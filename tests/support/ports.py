@@ -1,4 +1,4 @@
-"""Finds ports for the servers that tests and benchmarks start.
+"""Finds ports for the servers that tests start.
 
 The kernel may give a port of its ephemeral range to any socket at any time. A test that keeps such a number
 for later can meet the member of another test there. The ports of this module lie below that range, and all

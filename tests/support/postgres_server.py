@@ -1,4 +1,4 @@
-"""A real PostgreSQL on a free loopback port, for tests and benchmarks. It can be restarted with its data."""
+"""A real PostgreSQL on a free loopback port. It can be restarted with its data."""
 
 from __future__ import annotations
 

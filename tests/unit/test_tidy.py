@@ -604,7 +604,6 @@ def test_importing_the_package_loads_nothing_heavy() -> None:
 
 
 def test_the_cluster_package_imports_its_modules_on_first_use() -> None:
-    """`benchmarks/bench_import.py` measures the cost."""
     program = "import sys, cache.cluster; print(*(m for m in sys.modules if 'cache.cluster.' in m))"
 
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT)

@@ -1,4 +1,4 @@
-"""The bars of `benchmarks/bench_membership.py`, small: many machines in one simulated network."""
+"""The targets of gossip: many machines in one simulated network."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import statistics
 
 import pytest
 
-from benchmarks.bench_membership import (
+from tests.unit.cluster.membership.scenarios import (
     crashes,
     formed,
     heal,

@@ -4,7 +4,7 @@ Packets take 0.5 to 1 ms and may be lost; a stream takes about 2 ms there and ba
 each loss on the way, and has no answer from a member that crashed, is cut off or is frozen. A
 frozen member does what `Driver` does when it wakes: it notices the stall, reads its inbox, and
 judges others only then. Processor time is not simulated. Fast enough for 1,000 members;
-`benchmarks/bench_membership.py` holds the scenarios.
+`scenarios.py` holds the scenarios.
 """
 
 from __future__ import annotations
