@@ -77,7 +77,7 @@ class Row:
     """A bare flush or round trip. Coming within 1.3 times of it also meets the goal."""
     seconds_max: float | None = None
     """The goal of a row without peers: the time of one call."""
-    seconds: float = 0.06
+    seconds: float = 0.05
     """The length of a round."""
     rounds: int = 5
     is_costly: bool = False
