@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from cache.api import Cache
 from cache.backends.stand_ins import folder_of_tests, stand_in
 from cache.errors import ConfigError
-from cache.runtime.forks import delay_forks_during_imports
+from cache.runtime.forks import delaying_forks
 from cache.values.options import (
     CAPACITY,
     FLAG,
@@ -81,7 +81,11 @@ def open_cache(
     <LocalCache 0 entries>
     """
     # Any: values are whatever the caller stores; options are checked by name and by their receiver.
-    delay_forks_during_imports()
+    with delaying_forks():
+        return _open(target, value_type, options)
+
+
+def _open(target: Any, value_type: Any, options: dict[str, Any]) -> Cache[Any]:
     if value_type is not None:
         from cache.values.value_types import ValueType  # noqa: PLC0415  # heavy
 

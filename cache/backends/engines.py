@@ -23,7 +23,8 @@ from cache.features.loads.cached_factory import CachedFactory, is_counted
 from cache.features.loads.flights import Loaded, run_factory
 from cache.features.loads.waits import CURRENT, Waits
 from cache.runtime.background import (
-    DEADLOCK_CHECK_INTERVAL,
+    CHECK_INTERVAL,
+    Stall,
     check_may_wait,
     delay_exit,
     loop_thread,
@@ -162,12 +163,13 @@ class FactoryRelay:
                 self._loop.call_soon_threadsafe(_settle, request, outcome)
 
     def _next_request(self) -> asyncio.Future[Outcome] | None:
+        stall = Stall(self._loop)
         while True:
             with suppress(queue.Empty):
-                return self._requests.get(timeout=DEADLOCK_CHECK_INTERVAL)
+                return self._requests.get(timeout=CHECK_INTERVAL)
             if self._loop.is_closed():
                 return None
-            loop_thread().check_deadlock()
+            stall.check()
 
     def leave(self) -> None:
         """Fail current and later requests, because the thread was interrupted. Runs on the loop."""

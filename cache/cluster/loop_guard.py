@@ -6,6 +6,7 @@ import asyncio
 from threading import get_ident
 
 from cache.errors import ForkedProcessError, WrongLoopError
+from cache.runtime.threads import running_loop
 
 
 class LoopGuard:
@@ -15,7 +16,7 @@ class LoopGuard:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._loop = asyncio._get_running_loop()
+        self._loop = running_loop()
         self._is_closed = _never if self._loop is None else self._loop.is_closed
         self._thread: int | None = get_ident()
         """The node's thread, or None in a forked child."""

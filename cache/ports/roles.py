@@ -20,7 +20,7 @@ from urllib.parse import quote
 from cache.errors import CacheError
 from cache.features.drivers import drive, sleep
 from cache.runtime.asyncio_cleanup import time_limit
-from cache.runtime.background import _runner
+from cache.runtime.background import new_runner
 from cache.runtime.file_locks import lock_file, unlock_file
 from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
@@ -134,7 +134,7 @@ class _Player:
         self.roles = [_Role(host, name, bind) for name, bind in binds.items() if bind]
         self.thread = threading.Thread(target=self._run, name="cache.ports", daemon=True)
         self.has_ended = False
-        self._runner = _runner()  # It refuses a process whose threads cannot run.
+        self._runner = new_runner()  # It refuses a process whose threads cannot run.
         self._is_stopping = False
         self._tasks: list[asyncio.Task[None]] = []
 

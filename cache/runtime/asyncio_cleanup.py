@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Generic, TypeVar
@@ -25,17 +26,31 @@ Running = tuple[asyncio.AbstractEventLoop, asyncio.Task[Any] | None] | None  # A
 """The event loop that runs in a thread, and its current task. None means that no loop runs."""
 
 
+class SystemTimeLoop(asyncio.SelectorEventLoop):
+    """A loop that reads the system's clock directly, as uvloop does.
+
+    An application's tests may replace `time.monotonic`, as freezegun does. The loop's timers would then
+    stop, including all timeouts, and those from that period would never be due afterwards.
+    """
+
+    def time(self) -> float:
+        """Return the seconds of the monotonic clock."""
+        return (
+            super().time() if sys.platform == "win32" else time.clock_gettime(time.CLOCK_MONOTONIC)
+        )
+
+
 def swap_running(new: Running) -> Running:
     """Make `new` the running loop and task of this thread; return the previous ones.
 
     From Python 3.14 on, a thread has one current task for all loops. No task of another loop can run
-    until that task is set aside.
+    until that task is set aside. asyncio exports these three functions for the authors of event loops.
     """
     old: Running = None
-    if (loop := asyncio._get_running_loop()) is not None:
-        old = loop, asyncio.current_task(loop)
-        if old[1] is not None:
-            asyncio._leave_task(loop, old[1])
+    with suppress(RuntimeError):
+        old = asyncio.get_running_loop(), asyncio.current_task()
+    if old is not None and old[1] is not None:
+        asyncio._leave_task(old[0], old[1])
     loop, task = new or (None, None)
     asyncio._set_running_loop(loop)
     if loop is not None and task is not None:
@@ -58,16 +73,15 @@ def anyio_shield() -> Iterator[None]:
 
     A cancelled scope cancels every `await` inside it, including those of the clean-up.
     """
-    # Without this module no scope exists. An import could fail while the interpreter exits.
     task = None
-    if "anyio._backends._asyncio" in sys.modules:
-        with suppress(RuntimeError):  # A blocking caller has no loop.
-            task = asyncio.current_task()
+    # A blocking caller has no loop. anyio imports modules here, which can fail while the interpreter exits.
+    with suppress(RuntimeError, ImportError):
+        if "anyio" in sys.modules and (current := asyncio.current_task()) is not None:
+            scope = sys.modules["anyio"].CancelScope(shield=True).__enter__()
+            task = current
     if task is None:
         yield
         return
-    scope = sys.modules["anyio"].CancelScope(shield=True)
-    scope.__enter__()
     try:
         yield
     finally:

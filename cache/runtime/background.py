@@ -11,22 +11,21 @@ import asyncio
 import atexit
 import concurrent.futures
 import contextlib
-import functools
+import inspect
+import logging
 import os
-import sys
 import threading
-import time
 import traceback
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from types import FrameType, ModuleType
+from types import ModuleType
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
 from cache.errors import ClosedError, ConfigError, IndeterminateError, WrongLoopError
-from cache.runtime.asyncio_cleanup import time_limit
-from cache.runtime.forks import watch
+from cache.runtime.asyncio_cleanup import SystemTimeLoop, time_limit
+from cache.runtime.forks import delaying_forks, watch
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.threads import (
     LastingPool,
@@ -51,8 +50,15 @@ LEAVE_TIMEOUT: Final = 20.0
 STOP_MARGIN: Final = 1.0
 """Seconds that the loop may take to stop after the closes have ended."""
 
-DEADLOCK_CHECK_INTERVAL: Final = 0.25
-"""Seconds between checks whether the loop waits for a lock of a thread that waits for the loop."""
+CHECK_INTERVAL: Final = 0.25
+"""Seconds between two checks by a waiting thread of whether the loop still runs."""
+
+IMPORT_CHECKS: Final = 40
+HANDLER_CHECKS: Final = 4
+"""Checks without a turn of the loop, after which it probably waits for the thread's import or handler.
+
+The loop may also be busy with a long import of its own.
+"""
 
 IS_INSPECTED: Final = ContextVar("is_inspected", default=False)
 """True while a command such as `cache check` imports the application, which must not start as a worker."""
@@ -74,7 +80,7 @@ class _Start:
     """
 
     def __init__(self) -> None:
-        self.unclaimed = [_runner()]  # `pop` is atomic, so only one thread gets the runner.
+        self.unclaimed = [new_runner()]  # `pop` is atomic, so only one thread gets the runner.
         self.claimed_by: int | None = None
         """The identifier of the thread that has got the runner."""
         self.result: threading.Thread | Exception | None = None
@@ -151,7 +157,8 @@ class LoopThread:
             self._callers.add(caller)
             with self._lock():
                 if self._unfinished or self._loop is None or self._loop.is_closed():
-                    self._start()
+                    with delaying_forks():
+                        self._start()
                 assert self._loop is not None, "the thread said that it was ready"
                 return self._loop
         finally:
@@ -193,7 +200,6 @@ class LoopThread:
 
     async def _serve(self, start: _Start) -> None:
         self._loop = asyncio.get_running_loop()
-        _pin_clock(self._loop)
         self._loop.set_exception_handler(_log_loop_error)
         self._loop.set_default_executor(LastingPool(thread_name_prefix="cache.loop"))
         self._stopping = asyncio.Event()
@@ -211,21 +217,6 @@ class LoopThread:
         """Register an app to be closed first at exit, because its tasks need the caches."""
         self.adopt(worker)
         self._workers.add(worker)
-
-    def check_deadlock(self) -> None:
-        """Raise `IndeterminateError` if the loop waits for an import or logging handler of this thread.
-
-        Python reports a deadlock only if both threads wait for modules, so this reads the loop's frame.
-        """
-        if all(
-            own.f_code.co_qualname not in ("_find_and_load", "Handler.handle")
-            for own, _ in traceback.walk_stack(sys._getframe())
-        ):
-            return  # `_current_frames` can deadlock with the garbage collector (gh-106883).
-        frame = sys._current_frames().get(getattr(self._thread, "ident", 0))
-        if frame is not None:
-            _check_import(frame)
-            _check_logging_handler(frame)
 
     def exit(self) -> None:
         """Close the apps and then the caches, because the process ends."""
@@ -253,34 +244,7 @@ class LoopThread:
             self._loop = self._thread = self._stopping = self._unfinished = None
 
 
-def _check_import(frame: FrameType) -> None:
-    """Raise if the loop's `frame` waits for a module that the calling thread is importing."""
-    if frame.f_code.co_qualname != "_ModuleLock.acquire":
-        return
-    lock = frame.f_locals["self"]
-    if lock.owner == threading.get_ident():
-        raise IndeterminateError(
-            f"the cache's event loop waits for the import of {lock.name!r}, which waits for this call; "
-            "make the call after the import, or move pickled classes and the setup function to another "
-            "package"
-        )
-
-
-def _check_logging_handler(frame: FrameType) -> None:
-    """Raise if the loop's `frame` waits for a logging handler whose lock the calling thread holds."""
-    # Since Python 3.13, `handle` takes the lock without calling `acquire`.
-    if frame.f_code.co_qualname not in ("Handler.acquire", "Handler.handle"):
-        return
-    handler = frame.f_locals.get("self")
-    lock = getattr(handler, "lock", None)
-    if getattr(lock, "_is_owned", bool)():
-        raise IndeterminateError(
-            f"the cache's event loop waits for the logging handler {type(handler).__name__}, which waits "
-            "for this call; call the cache in a filter, or put the handler behind a `QueueHandler`"
-        )
-
-
-def _runner() -> AbstractContextManager[asyncio.Runner]:
+def new_runner() -> AbstractContextManager[asyncio.Runner]:
     """Return the runner that suits this process. It creates its loop when a thread enters it."""
     if uwsgi := running_uwsgi():
         _check_thread_can_run(uwsgi)
@@ -297,7 +261,7 @@ def _runner() -> AbstractContextManager[asyncio.Runner]:
     try:
         import uvloop  # noqa: PLC0415  # It is optional.
     except ImportError:
-        return asyncio.Runner()
+        return asyncio.Runner(loop_factory=SystemTimeLoop)
     reserve_standard_descriptors()
     return asyncio.Runner(loop_factory=uvloop.new_event_loop)
 
@@ -313,17 +277,6 @@ def _check_thread_can_run(uwsgi: ModuleType) -> None:
             "uWSGI has not forked its workers yet, and they cannot inherit a running cache; set"
             " `lazy-apps`, or make the first call in a worker"
         )
-
-
-def _pin_clock(loop: asyncio.AbstractEventLoop) -> None:
-    """Make a new loop of asyncio read the system's clock directly, as uvloop does.
-
-    An application's tests may replace `time.monotonic`, as freezegun does. The loop's timers would then
-    stop, including all timeouts, and those from that period would never be due afterwards.
-    """
-    if sys.platform != "win32" and isinstance(loop, asyncio.BaseEventLoop):
-        clock = functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
-        loop.time = clock  # type: ignore[method-assign]
 
 
 def _log_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -399,6 +352,45 @@ def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = 
         raise WrongLoopError("the cache's event loop is not running")
 
 
+class Stall:
+    """Notices that a loop stands still while the waiting thread holds a lock that the loop may need."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._check_count = 0
+
+    def check(self) -> None:
+        """Count `CHECK_INTERVAL` of waiting. Raises `IndeterminateError` if the wait would not end."""
+        if (held := _held_lock()) is None:
+            return
+        what, checks_max = held
+        self._check_count += 1
+        if self._check_count > checks_max:
+            raise IndeterminateError(
+                f"the cache's event loop stands still, and may wait for {what}"
+            )
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._turned)
+
+    def _turned(self) -> None:
+        self._check_count = 0
+
+
+def _held_lock() -> tuple[str, int] | None:
+    """Describe the innermost import or logging handler that runs the caller, and return its checks."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code is logging.Handler.handle.__code__:
+            remedy = "call the cache in a filter, or put the handler behind a `QueueHandler`"
+            return f"the logging handler that makes this call; {remedy}", HANDLER_CHECKS
+        module = frame.f_globals.get("__name__", "__main__")
+        if frame.f_code.co_name == "<module>" and module != "__main__":
+            return (
+                f"the import of {module!r}, which waits for this call; make the call after the import, "
+                "or move pickled classes and the setup function to another package"
+            ), IMPORT_CHECKS
+    return None
+
+
 class Call(concurrent.futures.Future[R]):
     """The future of a coroutine that runs on another thread's loop. One thread may wait for it.
 
@@ -425,12 +417,13 @@ class Call(concurrent.futures.Future[R]):
 
     def wait(self) -> None:
         """Block until the call has ended. A call that its loop has discarded ends as cancelled."""
-        while not self._has_ended and not self._end.acquire(timeout=DEADLOCK_CHECK_INTERVAL):
+        stall = Stall(self._loop)
+        while not self._has_ended and not self._end.acquire(timeout=CHECK_INTERVAL):
             if self._loop.is_closed():
                 self._discard_unstarted()
                 self.cancel()
             else:
-                loop_thread().check_deadlock()
+                stall.check()
 
     def abandon(self) -> None:
         """Have the loop cancel the call, because its thread was interrupted."""

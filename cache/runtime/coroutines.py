@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import sys
 from collections.abc import Coroutine
@@ -35,6 +34,7 @@ class AsyncCallable:
     """The base class of objects that replace an async function, and that frameworks must await."""
 
     # Python 3.11 has no marker for `inspect.iscoroutinefunction`, which reads these attributes instead.
+    __name__ = "call"
     __code__ = _any_coroutine.__code__
     __defaults__ = __kwdefaults__ = None
 
@@ -43,5 +43,3 @@ class AsyncCallable:
 # `functools.wraps` would copy it from an instance to a sync wrapper.
 if sys.version_info >= (3, 12):
     inspect.markcoroutinefunction(AsyncCallable)
-else:
-    AsyncCallable._is_coroutine = getattr(asyncio.coroutines, "_is_coroutine", None)  # type: ignore[attr-defined]  # asyncio's mark

@@ -10,10 +10,10 @@ from __future__ import annotations
 import functools
 import os
 import signal
-import sys
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 from weakref import ref
@@ -21,14 +21,14 @@ from weakref import ref
 OwnerT = TypeVar("OwnerT")
 Hook = Callable[[OwnerT], None]
 
-LATE_IMPORTS: Final = ("cache", "concurrent", "ctypes", "encodings", "uvloop")
-"""The packages of which a cache imports modules when it opens or starts."""
-
 IMPORT_TIMEOUT: Final = 5.0
-"""Seconds for which a fork waits for such an import, which may need a lock of the forking thread."""
+"""Seconds for which a fork waits for `delaying_forks`, whose block may need a lock of the forking thread."""
 
 IMPORT_POLL_INTERVAL: Final = 0.01
-"""Seconds between checks whether that import has ended."""
+"""Seconds between checks whether that block has ended."""
+
+_importing: Final[dict[object, int]] = {}
+"""The thread of each open block of `delaying_forks`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,27 +65,25 @@ def watch(
     watched[ref(owner, discard)] = _Hooks(in_child, before, in_parent, signals)
 
 
-def delay_forks_during_imports() -> None:
-    """Make each fork wait while another thread imports a module of `LATE_IMPORTS`.
+@contextmanager
+def delaying_forks() -> Iterator[None]:
+    """Make the forks of other threads wait for a block that imports modules.
 
-    The child would inherit the lock of that module, and its first call would wait for it without end.
+    The child would inherit the lock of such a module, and its first call would wait for it without end.
     """
     _watched()
+    block = object()
+    try:
+        _importing[block] = threading.get_ident()
+        yield
+    finally:
+        _importing.pop(block, None)
 
 
 def _wait_for_imports() -> None:
     deadline = time.monotonic() + IMPORT_TIMEOUT
-    while _is_other_thread_importing() and time.monotonic() < deadline:
+    while {*_importing.values()} - {threading.get_ident()} and time.monotonic() < deadline:
         time.sleep(IMPORT_POLL_INTERVAL)
-
-
-def _is_other_thread_importing() -> bool:
-    locks = getattr(sys.modules.get("_frozen_importlib"), "_module_locks", {})  # It is private.
-    return any(
-        getattr(lock(), "owner", None) not in (None, threading.get_ident())
-        for name, lock in locks.copy().items()
-        if name.partition(".")[0] in LATE_IMPORTS
-    )
 
 
 @functools.cache
@@ -122,6 +120,7 @@ def _watched() -> dict[ref[Any], _Hooks]:  # Any: owners of all types
                 hooks.in_parent(owner)
 
     def in_child() -> None:
+        _importing.clear()
         for owner, hooks in forking.get(threading.get_ident(), ()):
             hooks.in_child(owner)
         forking.clear()

@@ -20,7 +20,7 @@ import greenlet
 from gevent.selectors import GeventSelector
 
 from cache.errors import ConfigError
-from cache.runtime.asyncio_cleanup import swap_running
+from cache.runtime.asyncio_cleanup import SystemTimeLoop, swap_running
 
 
 def check_main_thread() -> None:
@@ -56,7 +56,7 @@ def green_runner() -> Iterator[asyncio.Runner]:
 
     previous = greenlet.settrace(trace)
     try:
-        with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(_Selector())) as runner:
+        with asyncio.Runner(loop_factory=lambda: SystemTimeLoop(_Selector())) as runner:
             yield runner
     finally:
         exchange()

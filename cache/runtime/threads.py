@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import os
 import signal
 import sys
@@ -151,7 +152,9 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
     except RuntimeError:
         return None
     if isinstance(loop, asyncio.BaseEventLoop) and thread_library() == "gevent":
-        callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
+        callers = (
+            frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe())
+        )
         return loop if "run_forever" in callers else None
     return loop
 

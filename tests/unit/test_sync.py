@@ -41,7 +41,7 @@ from cache.errors import (
 from cache.features.loads import loader
 from cache.features.loads.flights import Loaded
 from cache.local import LocalCache
-from cache.runtime.background import LoopThread, loop_thread, submit, wait_for
+from cache.runtime.background import LoopThread, Stall, loop_thread, submit, wait_for
 from cache.sync import SCAN_KEYS, SyncCache
 from cache.values.serializers import SignedPickle
 
@@ -240,7 +240,7 @@ def test_a_signal_handler_may_wait_for_the_loop_at_any_step_of_a_call(
 ) -> None:
     """The loop would otherwise block on a lock of the interrupted call, and the member could not leave."""
     for module in ("runtime.background", "backends.engines"):
-        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.0001)
+        monkeypatch.setattr(f"cache.{module}.CHECK_INTERVAL", 0.0001)
     loop = loop_thread().loop()
 
     async def take_turns() -> None:
@@ -302,8 +302,8 @@ def test_the_caller_does_not_free_a_finished_scan(monkeypatch: pytest.MonkeyPatc
 
 def test_an_interruption_cancels_the_call(monkeypatch: pytest.MonkeyPatch) -> None:
     """The task would otherwise keep running without a caller."""
-    monkeypatch.setattr("cache.runtime.background.DEADLOCK_CHECK_INTERVAL", 0.0001)
-    monkeypatch.setattr(LoopThread, "check_deadlock", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("cache.runtime.background.CHECK_INTERVAL", 0.0001)
+    monkeypatch.setattr(Stall, "check", Mock(side_effect=KeyboardInterrupt))
     call = submit(loop_thread().loop(), asyncio.Event().wait)
 
     with pytest.raises(KeyboardInterrupt):
@@ -323,12 +323,22 @@ def test_a_call_during_an_import_that_the_loop_needs_raises(
     (tmp_path / "rates.py").write_text(f"from holder import shop\nclass Rates: ...\n{call}")
     monkeypatch.syspath_prepend(tmp_path)
     for module in ("runtime.background", "backends.engines"):
-        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.005)
+        monkeypatch.setattr(f"cache.{module}.CHECK_INTERVAL", 0.005)
 
     with SyncCache[Any].open(URLS["cluster"], serializer=SignedPickle(b"k" * 32)) as shop:
         monkeypatch.setitem(sys.modules, "holder", Mock(shop=shop))
         with pytest.raises(IndeterminateError, match="the import of 'rates'"):
             importlib.import_module("rates")
+
+
+def test_a_call_during_an_import_may_wait_long_for_a_loop_that_turns(monkeypatch):
+    monkeypatch.setattr("cache.runtime.background.IMPORT_CHECKS", 2)
+    loop = loop_thread().loop()
+    names = {"__name__": "rates", "stall": Stall(loop)}
+
+    for _ in range(5):
+        exec("stall.check()", names)  # A module's top level.
+        assert wait_for(submit(loop, asyncio.sleep, 0, "turned")) == "turned"
 
 
 @pytest.mark.parametrize(("method", "argument"), [("incr", 1), ("get_or_set", int)])
@@ -337,7 +347,7 @@ def test_a_call_in_a_logging_handler_that_the_loop_needs_raises(
 ) -> None:
     """The loop logs, so it waits for the handler's lock, whose holder waits for the loop."""
     for module in ("runtime.background", "backends.engines"):
-        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.005)
+        monkeypatch.setattr(f"cache.{module}.CHECK_INTERVAL", 0.005)
     handled: list[str] = []
 
     class Throttle(logging.Handler):
@@ -850,10 +860,8 @@ def test_a_call_that_the_loop_accepts_just_before_it_closes_raises(
 ) -> None:
     """A loop discards its pending callbacks when it closes."""
     for module in ("runtime.background", "backends.engines"):
-        monkeypatch.setattr(f"cache.{module}.DEADLOCK_CHECK_INTERVAL", 0.0001)
-    monkeypatch.setattr(
-        LoopThread, "check_deadlock", Mock(side_effect=AssertionError("still waits"))
-    )
+        monkeypatch.setattr(f"cache.{module}.CHECK_INTERVAL", 0.0001)
+    monkeypatch.setattr(Stall, "check", Mock(side_effect=AssertionError("still waits")))
     with closing(asyncio.new_event_loop()) as loop:
         relay = FactoryRelay(loop, int)
         call = submit(loop, relay.request, on_end=relay.finished)

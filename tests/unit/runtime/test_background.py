@@ -96,7 +96,7 @@ def test_the_loop_is_uvloop_if_that_is_installed(
     loop = thread.loop()
     thread.stop()
 
-    assert package == type(loop).__module__.partition(".")[0]
+    assert package in {base.__module__.partition(".")[0] for base in type(loop).__mro__[:2]}
     assert loop.is_closed()
 
 
@@ -121,7 +121,7 @@ def test_a_loop_that_cannot_be_created_fails_only_that_call(
     """The caller would otherwise wait without end, and hold the lock of the start."""
     no_descriptor = Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))
     runners = [asyncio.Runner(loop_factory=no_descriptor), asyncio.Runner()]
-    monkeypatch.setattr("cache.runtime.background._runner", Mock(side_effect=runners))
+    monkeypatch.setattr("cache.runtime.background.new_runner", Mock(side_effect=runners))
     thread = LoopThread()
 
     with pytest.raises(OSError, match="Too many open files"):
@@ -207,7 +207,7 @@ def test_a_call_continues_an_interrupted_start(
         return wait(unfinished)
 
     make_runner = Mock(side_effect=slow_runner)
-    monkeypatch.setattr("cache.runtime.background._runner", make_runner)
+    monkeypatch.setattr("cache.runtime.background.new_runner", make_runner)
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", interrupted_start)
         with pytest.raises(TimeoutError):
@@ -275,7 +275,7 @@ def test_a_finalizer_does_not_wait_for_a_start_whose_caller_was_interrupted(
         with asyncio.Runner() as runner:
             yield runner
 
-    monkeypatch.setattr("cache.runtime.background._runner", runner_with_finalizer)
+    monkeypatch.setattr("cache.runtime.background.new_runner", runner_with_finalizer)
     with monkeypatch.context() as patch:
         patch.setattr(_Start, "wait", Mock(side_effect=TimeoutError))
         with pytest.raises(TimeoutError):

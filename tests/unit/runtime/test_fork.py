@@ -398,3 +398,30 @@ with SyncCache.open("cluster://127.0.0.1:0/users?partitions=16&preset=local") as
 """)
 
     assert outcome is True
+
+
+def test_a_fork_waits_while_another_thread_opens_a_cache() -> None:
+    """The child would inherit the lock of a module that the opening imports."""
+    program = """if True:
+        import os, sys, threading, time
+        import cache
+        cache.open("local://")
+        importing, forking = threading.Event(), threading.Event()
+
+        class Slow:
+            def find_spec(self, name, path, target=None):
+                if name == "cache.values.value_types":
+                    importing.set()
+                    forking.wait()
+
+        sys.meta_path.insert(0, Slow())
+        threading.Thread(target=lambda: cache.open("local://?strict=true", value_type=int)).start()
+        importing.wait()
+        time.sleep = lambda seconds, sleep=time.sleep: (forking.set(), sleep(seconds))
+        if os.fork() == 0:
+            os._exit(not hasattr(sys.modules.get("cache.values.value_types"), "ValueType"))
+        forking.set()
+        sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+    """
+
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
