@@ -58,6 +58,9 @@ class Arguments:
         self.has_spellings = bool(self.hidden) and any(kind in VARIADIC for kind in kinds)
         """Whether `bind` cannot tell if `f(7)` is `f(user_id=7)`, because a wrapper may shift the 7."""
         self._position_count = sum([kind in POSITIONAL for kind in kinds])
+        is_plain = self._position_count == len(kinds)
+        self.plain_count = len(kinds) if is_plain else None
+        """The number of positional arguments that `bind` returns as they are."""
         self._keywords = {
             p.name for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)
         }

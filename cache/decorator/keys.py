@@ -232,7 +232,7 @@ class KeyMaker:
         is_method: bool,
         is_local: bool,
     ) -> None:
-        self._arguments, self._bind = arguments, arguments.bind
+        self._arguments, self._bind, self._count = arguments, arguments.bind, arguments.plain_count
         self._template: Template | None = None
         self._function: Callable[..., Key] | None = None
         self._instances, self._is_local = Instances(), is_local
@@ -291,7 +291,7 @@ class KeyMaker:
             CodecError: an argument cannot be part of a key.
             TypeError: the arguments do not match the signature.
         """
-        values = self._bind(*args, **kwargs)
+        values = args if len(args) == self._count and not kwargs else self._bind(*args, **kwargs)
         if self._checks_class and not inspect.isclass(values[0]):
             raise TypeError(
                 f"{self._arguments.function_name}(): its first argument 'cls' is not a class; "

@@ -20,6 +20,7 @@ from xxhash import xxh3_64_intdigest
 from cache.durable.errors import RetryLaterError, is_final
 from cache.errors import CodecError, ConfigError, TaskFailedError, TooLargeError
 from cache.values.codec import decode_value, encode_value
+from cache.values.remote_errors import assembled, imported_class, state_of
 from cache.values.value_types import (
     UNRESOLVED,
     ValueType,
@@ -323,7 +324,7 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def rebuild(self) -> Exception:
         """Return an exception of the same class, or a `TaskFailedError` if this process cannot build one."""
-        own, *bases = (_loaded(*name) for name in ((self.module, self.kind), *self.bases))
+        own, *bases = (imported_class(*name) for name in ((self.module, self.kind), *self.bases))
         known = [one for one in (own, *bases) if one is not None]
         is_complete = own is not None and all(issubclass(own, one) for one in known)
         error = self._instance(own) if is_complete else None
@@ -366,37 +367,21 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, gc=False):
         args: Any = (self.message,) if self.arguments is None else decode_value(self.arguments)
         if _is_validation_error(kind):
             return _validation_error(kind, *args)
-        # Many constructors take other arguments than they keep, so the built-in base class goes first.
-        base: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
-        for initialize in (base.__init__, kind.__init__):
-            with suppress(Exception):
-                error: Exception = kind.__new__(kind, *args)
-                initialize(error, *args)
-                for name, encoded in self.attributes.items():
-                    if inspect.ismemberdescriptor(slot := getattr(kind, name, None)):
-                        slot.__set__(error, decode_value(encoded))
-                    else:
-                        vars(error)[name] = decode_value(encoded)
-                if _is_http_error(kind):
-                    _complete_http_error(error)
-                # These fail if the class needs an attribute that was not kept.
-                str(error)
-                hasattr(error, "_no_such_attribute")
-                return error
+        with suppress(Exception):
+            attributes = {name: decode_value(one) for name, one in self.attributes.items()}
+            for error in assembled(kind, args, attributes):
+                with suppress(Exception):
+                    if _is_http_error(kind):
+                        _complete_http_error(error)
+                    hasattr(
+                        error, "no such attribute"
+                    )  # A `__getattr__` may need what was not kept.
+                    return error
         return None
 
 
 class _FinalError(TaskFailedError, CodecError):
     """Stands in for an exception that must not be retried."""
-
-
-def _loaded(module: str, name: str) -> type[Exception] | None:
-    kind: Any = sys.modules.get(module)
-    with suppress(Exception):  # The `__getattr__` of a lazy module may raise anything.
-        for part in name.split("."):
-            kind = getattr(kind, part)
-        return kind if isinstance(kind, type) and issubclass(kind, Exception) else None
-    return None
 
 
 def _is_validation_error(kind: type) -> bool:
@@ -432,8 +417,7 @@ def _name_of(kind: type) -> tuple[str, str]:
 
 
 def _attributes(error: Exception) -> dict[str, bytes]:
-    state = object.__getstate__(error)
-    values = vars(error) | (state[1] if isinstance(state, tuple) else {})  # With the slots.
+    values = state_of(error)[1]
     if _is_http_error(type(error)) and hasattr(values.get("hdrs"), "items"):
         values["hdrs"] = list(values["hdrs"].items())
     encoded = {_valid(str(name)): _encode_if_small(value) for name, value in values.items()}
@@ -441,10 +425,8 @@ def _attributes(error: Exception) -> dict[str, bytes]:
 
 
 def _arguments(error: Any) -> Any:
-    if isinstance(error, OSError):  # Its `args` lack the file names.
-        return OSError.__reduce__(error)[1]
     if not _is_validation_error(type(error)):
-        return error.args
+        return tuple(state_of(error)[0])
     # The input is left out, because a model may hide it from errors.
     return (error.title, *((one["type"], one["msg"], one["loc"]) for one in error.errors()))
 

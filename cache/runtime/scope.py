@@ -23,7 +23,6 @@ class Scope:
         self._name = name
         self._tasks: dict[asyncio.Task[Any], None] = {}  # Any: results of tasks are not used here
         self._closed = False
-        self.failure_count = 0
 
     @property
     def is_closed(self) -> bool:
@@ -36,7 +35,7 @@ class Scope:
         return len(self._tasks)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
-        """Run `coroutine` as a task of this scope; an escaping exception is logged and counted.
+        """Run `coroutine` as a task of this scope; an escaping exception is logged.
 
         The task never begins before this call has returned, so the caller can record it first.
 
@@ -71,7 +70,6 @@ class Scope:
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and task.exception() is not None:
-            self.failure_count += 1
             logger.error("task.failed name=%s", task.get_name(), exc_info=task.exception())
 
     async def close(self) -> None:

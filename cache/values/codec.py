@@ -9,8 +9,8 @@ A value with tags is 2, the length of the tags in two bytes, the tags as Message
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Final, cast
+from collections.abc import Sequence
+from typing import Final
 
 import msgpack
 from msgspec import DecodeError
@@ -72,24 +72,6 @@ def encode_key(key: str | bytes | int) -> bytes:
     if isinstance(key, bytes):
         return b"b" + bytes(key)
     raise CodecError(f"key {key!r} is {type(key).__name__}; keys are str, bytes or int")
-
-
-def encode_keys(keys: Iterable[str | bytes | int]) -> list[bytes]:
-    """Return the canonical bytes of many keys. Text keys are encoded in bulk.
-
-    Raises:
-        CodecError: see `encode_key`.
-    """
-    given = list(keys)
-    if set(map(type, given)) == {str}:
-        joined = "s" + "\0s".join(cast("list[str]", given))
-        try:
-            encoded = joined.encode().split(b"\0")
-        except UnicodeEncodeError:
-            encoded = []
-        if len(encoded) == len(given):  # Otherwise a key contains NUL, or is not valid text.
-            return encoded
-    return [encode_key(key) for key in given]
 
 
 def key_starts(prefix: bytes) -> tuple[bytes, ...]:

@@ -1,5 +1,7 @@
 """Encodes the application's exceptions for other members, without code or pickles. Pure.
 
+Jobs store exceptions in a form of their own, with the same `state_of`, `imported_class` and `assembled`.
+
 The receiver compares a rebuilt exception with a digest of the original, because callers act on attributes
 such as an HTTP status. An exception that differs is replaced by a description.
 """
@@ -7,9 +9,10 @@ such as an HTTP status. An exception that differs is replaced by a description.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
-from inspect import getattr_static
+from inspect import getattr_static, ismemberdescriptor
 from typing import Any, Final  # Any: exceptions hold values of every type.
 
 import msgpack
@@ -33,7 +36,7 @@ def pack_error(error: BaseException) -> bytes:
     # The constructor may restore attributes that are not plain data.
     for has_attributes in (True, False):
         with suppress(Exception):  # The digest runs the application's `__repr__`.
-            arguments, attributes = _state(error)
+            arguments, attributes = state_of(error)
             state = [arguments, attributes if has_attributes else {}, _digest(error)]
             if len(packed := pack([*head, state])) <= ERROR_BYTES_MAX:
                 return packed
@@ -50,34 +53,25 @@ def unpack_error(packed: bytes, otherwise: type[CacheError], who: str) -> Except
         module, name, text, state = unpack(packed)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException):
         return otherwise(f"{who} failed")
-    found: object = sys.modules.get(module) if isinstance(module, str) else None
-    for part in str(name).split("."):
-        found = getattr_static(found, part, None)  # `getattr` could run a lazy import.
-    if isinstance(found, type) and issubclass(found, Exception):
-        for make in (_assemble, lambda kind, arguments, _: kind(*arguments)):
-            with suppress(Exception):  # The state is None, or does not fit the class.
-                arguments, attributes, digest = state
-                error = make(found, arguments, attributes)
+    with suppress(Exception):  # The state is None, or the application's `__repr__` raises.
+        arguments, attributes, digest = state
+        # The constructor may make what arrived as its base type.
+        for kept in (attributes, dict[str, Any]()):
+            for error in assembled(imported_class(module, name), arguments, kept):
                 if _digest(error) == digest:
                     return error
     return otherwise(f"{who} raised {name}: {text}")
 
 
-def _built_in_base(kind: type[BaseException]) -> Any:
-    return next(base for base in kind.__mro__ if base.__module__ == "builtins")
+def imported_class(module: str, name: str) -> type[Exception] | None:
+    """Return the exception class of this name, if its module is already imported."""
+    found: object = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr_static(found, part, None)  # `getattr` could run a lazy import.
+    return found if isinstance(found, type) and issubclass(found, Exception) else None
 
 
-def _assemble(kind: type[Exception], arguments: list[Any], attributes: dict[str, Any]) -> Exception:
-    """Build an exception without its own `__init__`, whose parameters may differ from its `args`."""
-    base = _built_in_base(kind)
-    error: Exception = base.__new__(kind, *arguments)
-    base.__init__(error, *arguments)
-    for name, value in attributes.items():
-        object.__setattr__(error, name, value)
-    return error
-
-
-def _state(error: BaseException) -> tuple[list[Any], dict[str, Any]]:
+def state_of(error: BaseException) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments of the exception's built-in base, and its attributes, including slots."""
     _, arguments, *attributes = _built_in_base(type(error)).__reduce__(error)
     pickled = object.__getstate__(error)  # It is (attributes, slots) if any slot has a value.
@@ -85,5 +79,32 @@ def _state(error: BaseException) -> tuple[list[Any], dict[str, Any]]:
     return list(arguments), dict(*attributes) | slots
 
 
+def assembled(
+    kind: Any, arguments: Sequence[Any], attributes: Mapping[str, Any]
+) -> Iterator[Exception]:
+    """Yield instances with this state, one for each way to make them that raises nothing.
+
+    Many constructors take other arguments than they keep, so those of the built-in base go first.
+    """
+    if kind is None:
+        return
+    base = _built_in_base(kind)
+    for maker, initializer in ((base, base), (kind, base), (kind, kind)):
+        with suppress(Exception):
+            error = maker.__new__(kind, *arguments)
+            initializer.__init__(error, *arguments)
+            for name, value in attributes.items():
+                if ismemberdescriptor(slot := getattr(kind, name, None)):
+                    slot.__set__(error, value)
+                else:
+                    vars(error)[name] = value
+            str(error)  # It fails if the class needs an attribute that was not kept.
+            yield error
+
+
+def _built_in_base(kind: type[BaseException]) -> Any:
+    return next(base for base in kind.__mro__ if base.__module__ == "builtins")
+
+
 def _digest(error: BaseException) -> bytes:
-    return blake2b(ascii((str(error), _state(error))).encode(), digest_size=16).digest()
+    return blake2b(ascii((str(error), state_of(error))).encode(), digest_size=16).digest()

@@ -215,9 +215,9 @@ class LocalCache(InProcessCache[V]):
         return entry[0]
 
     @property
-    def read_here(self) -> Callable[..., object]:
-        """`get_nowait`, under the name that it has in the caches that may have to wait."""
-        return self.get_nowait
+    def read_here(self) -> Callable[..., object] | None:
+        """`get_nowait`, as other caches name it. None if a subclass has a `get` of its own."""
+        return self.get_nowait if type(self).get is LocalCache.get else None
 
     def _copy_of(self, key: Key, value: Any) -> object:  # Any: a V, unless a subclass has read it
         """Keep the `copier` of a stored value, so that only its first copy examines it."""

@@ -44,8 +44,7 @@ class Source:
 class FlakyCache(LocalCache[Any]):
     """A cache that fails, or does not answer, when told to."""
 
-    get_nowait: Any = None  # It may have to wait.
-    get_entry_nowait: Any = None
+    get_entry_nowait: Any = None  # It may have to wait.
 
     def __init__(self, **options: Any) -> None:  # Any: those of `LocalCache`
         super().__init__(**options)

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+import anyio
 import pytest
 
-from cache.runtime.asyncio_cleanup import shielded, time_limit, time_limit_at
+from cache.runtime.asyncio_cleanup import anyio_shield, shielded, time_limit, time_limit_at
 
 
 async def test_a_failure_that_another_caller_gets_is_not_logged(
@@ -49,3 +50,17 @@ async def test_a_clean_up_times_out_unless_it_is_cancelled_again(
     task: asyncio.Task[None] = asyncio.ensure_future(clean_up())
 
     await task
+
+
+async def test_a_cancelled_scope_of_anyio_spares_a_shielded_clean_up() -> None:
+    steps = []
+
+    with anyio.CancelScope() as scope:
+        scope.cancel()
+        with anyio_shield():
+            await anyio.lowlevel.checkpoint()
+            steps.append("cleaned")
+        await anyio.lowlevel.checkpoint()
+        steps.append("went on")
+
+    assert steps == ["cleaned"]

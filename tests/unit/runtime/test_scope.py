@@ -103,7 +103,7 @@ async def test_closed_scope_takes_no_task() -> None:
     assert 0 == scope.task_count
 
 
-async def test_failure_is_logged_and_counted(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failure_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     """An exception at a task's root is never lost."""
     scope = Scope("node")
 
@@ -114,13 +114,12 @@ async def test_failure_is_logged_and_counted(caplog: pytest.LogCaptureFixture) -
         task = scope.spawn(fails(), name="prober")
         await asyncio.wait([task])
 
-    assert scope.failure_count == 1
     assert "task.failed name=node.prober" in caplog.text
     assert "planted" in caplog.text
     await scope.close()
 
 
-async def test_cancelled_task_is_not_a_failure() -> None:
+async def test_cancelled_task_is_not_a_failure(caplog: pytest.LogCaptureFixture) -> None:
     """Stopping is not failing."""
     scope, ended = Scope("node"), list[str]()
     task = scope.spawn(_for_ever(ended, "a"), name="a")
@@ -130,7 +129,7 @@ async def test_cancelled_task_is_not_a_failure() -> None:
     await asyncio.wait([task])
     await scope.close()
 
-    assert scope.failure_count == 0
+    assert "task.failed" not in caplog.text
 
 
 async def test_task_may_close_its_own_scope() -> None:
