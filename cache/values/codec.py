@@ -14,7 +14,7 @@ from typing import Final
 
 import msgpack
 from msgspec import DecodeError
-from msgspec.msgpack import Decoder
+from msgspec.msgpack import Decoder, encode
 
 from cache.errors import CodecError, WrongTypeError
 from cache.values.msgpack_extensions import pack, unpack, without_numpy
@@ -119,7 +119,8 @@ def encode_value(value: object) -> bytes:
     if type(value) is bytes:
         return RAW + value
     try:
-        return pack(value, PACKED, EXTENDED)
+        # msgspec writes the same bytes with fewer copies, but would drop the types inside a container.
+        return PACKED + encode(value) if type(value) is str else pack(value, PACKED, EXTENDED)
     except (TypeError, ValueError, OverflowError, BufferError, RecursionError) as error:
         raise CodecError(_explain(value, "$", 0) or f"value cannot be stored: {error}") from error
 
