@@ -18,14 +18,17 @@ from cache.values.keys import Key
 
 V = TypeVar("V")
 
-Entry = tuple[V, float, int, int, bool]
-"""(value, expiry instant or `math.inf`, weight in bytes, uses, whether the key is in the main queue).
+Entry = tuple[V, float, int, int]
+"""(value, expiry instant or `math.inf`, weight in bytes, uses).
 
-The last two fields belong to the policy. CPython's garbage collector does not track a tuple of atoms.
+The last field belongs to the policy. CPython's garbage collector does not track a tuple of atoms.
 """
 
 Entries = dict[Key, Entry[Any]]
 """Entries by key. Policies never inspect the values."""
+
+Queue = OrderedDict[Key, None]
+"""Keys, oldest first."""
 
 USES_MAX: Final = 3
 """Maximum use count of an entry. Policies that do not count leave it at 0."""
@@ -36,10 +39,6 @@ SHARE_GROWTH: Final = 80
 """Keys by which the small queue may grow when one of its keys is promoted; less under 1,000 keys."""
 SHARE_DECAY: Final = 0.75
 """Promotions per eviction at which a small queue that holds all keys would keep its size."""
-GONE_MIN: Final = 64
-"""Number of queue slots of removed keys up to which no cleanup starts."""
-SIFT_STEP: Final = 8
-"""Slots of each queue that one removal examines during a cleanup."""
 RECENT_MAX: Final = 4096
 """Maximum hits buffered between two writes. Processing them takes approximately 1 ms."""
 
@@ -57,7 +56,7 @@ class Policy(Protocol):
         ...
 
     def added(self, key: Key) -> None:
-        """Record a new key. Its entry has no uses and is not in the main queue."""
+        """Record a new key. Its entry has no uses."""
         ...
 
     def removed(self, key: Key) -> None:
@@ -79,8 +78,6 @@ class Lru:
     Hits are buffered until the next write. Beyond `RECENT_MAX`, the oldest hits are lost and do not affect
     the order.
     """
-
-    __slots__ = ("_recent", "entries", "record")
 
     def __init__(self) -> None:
         self.entries: OrderedDict[Key, Entry[Any]] = OrderedDict()  # Any: as in `Entries`
@@ -126,149 +123,58 @@ class S3Fifo:
     working set, few new keys are read and it shrinks to a few percent. When the working set changes, it grows
     at the expense of formerly popular keys. Its share s settles at promotions / evictions = SHARE_DECAY · s.
 
-    A deleted ("gone") key keeps its queue slot, and reuses it if it returns.
-    Invariant: len(entries) + len(gone) = len(small) + len(main).
-
     Source: Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023, §4.
     """
 
-    __slots__ = ("_ghosts", "_gone", "_gone_main", "_main", "_share", "_small", "entries")
-
     def __init__(self) -> None:
         self.entries: Entries = {}
-        self._reset()
+        self.clear()
 
-    def _reset(self) -> None:
-        self._small = _Queue()
-        self._main = _Queue()
-        self._gone: dict[Key, bool] = {}  # True if the slot is in the main queue.
-        self._gone_main = 0
+    def clear(self) -> None:
+        """Remove all keys and ghosts."""
+        self.entries.clear()
+        self._small, self._main, self._ghosts = Queue(), Queue(), Queue()
         self._share = 0.1  # The paper's value.
-        self._ghosts = _Ghosts()
 
     def record(self, key: Key) -> None:
         """Count a use, up to `USES_MAX`."""
-        value, expiry, weight, uses, in_main = self.entries[key]
+        value, expiry, weight, uses = self.entries[key]
         if uses != USES_MAX:
-            self.entries[key] = (value, expiry, weight, uses + 1, in_main)
-
-    def _put_in_main(self, key: Key, uses: int) -> None:
-        self.entries[key] = (*self.entries[key][:3], uses, True)
+            self.entries[key] = (value, expiry, weight, uses + 1)
 
     def added(self, key: Key) -> None:
         """Add a ghost to the main queue, and an unknown key to the small one."""
-        in_main = self._gone.pop(key, None)
-        if in_main is None:
-            in_main = self._ghosts.remove(key)
-            (self._main if in_main else self._small).append(key)
-        elif in_main:
-            self._gone_main -= 1
-        if in_main:
-            self._put_in_main(key, 0)
+        (self._small if self._ghosts.pop(key, True) else self._main)[key] = None
 
     def removed(self, key: Key) -> None:
-        """Mark the key's slot as empty. If many are empty, clean up a few."""
-        in_main = self.entries[key][4]
-        self._gone[key] = in_main
-        self._gone_main += in_main
-        if len(self._gone) > max(GONE_MIN, len(self.entries) // 8):
-            self._small.sift(self._gone)
-            self._gone_main -= self._main.sift(self._gone)
+        """Take the key out of its queue."""
+        del (self._small if key in self._small else self._main)[key]
 
     def evict(self) -> Key:
         """Return the first key without uses, from the small queue or the main queue."""
         held = len(self.entries)
         while True:
-            main = len(self._main) - self._gone_main
-            small = held - main
-            small_max = int(held * self._share) or 1
-            from_main = main > 0 and small <= small_max
-            key = (self._main if from_main else self._small).popleft()
-            if key in self._gone:
-                self._gone_main -= self._gone.pop(key)
-                continue
-            uses = self.entries[key][3]
+            small, small_max = len(self._small), int(held * self._share) or 1
+            from_main = small < held and small <= small_max
+            key = (self._main if from_main else self._small).popitem(last=False)[0]
+            value, expiry, weight, uses = self.entries[key]
             # If the queue is far too long, as after the first fill, its keys have had extra time.
             if not from_main and small <= 1.1 * small_max + 1:
                 self._adapt(1.0 if uses else -SHARE_DECAY * small / held, held)
-            if uses == 0:
-                if not from_main:
-                    self._ghosts.add(key, limit=held)
-                return key
-            self._put_in_main(key, uses - 1 if from_main else 0)
-            self._main.append(key)
+            if not uses:
+                break
+            self.entries[key] = (value, expiry, weight, uses - 1 if from_main else 0)
+            self._main[key] = None
+        if not from_main:
+            self._ghosts[key] = None
+            while len(self._ghosts) > held:
+                self._ghosts.popitem(last=False)
+        return key
 
     def _adapt(self, steps: float, held: int) -> None:
         """Adjust the small queue's share after its head was promoted or evicted."""
         share = self._share + steps * SHARE_GROWTH / (held if held > 1_000 else 1_000)
         self._share = SHARE_MIN if share < SHARE_MIN else SHARE_MAX if share > SHARE_MAX else share
-
-    def clear(self) -> None:
-        """Remove all keys and ghosts."""
-        self.entries.clear()
-        self._reset()
-
-
-class _Queue:
-    """A FIFO queue of keys, some of which have been deleted from the store.
-
-    Cleanup runs in small steps, so that it does not stall the event loop. `_front` holds the keys examined in
-    this round. They are older than all keys in `_back`.
-    """
-
-    __slots__ = ("_back", "_front")
-
-    def __init__(self) -> None:
-        self._front: deque[Key] = deque()
-        self._back: deque[Key] = deque()
-
-    def __len__(self) -> int:
-        return len(self._front) + len(self._back)
-
-    def append(self, key: Key) -> None:
-        """Add a key as the youngest."""
-        self._back.append(key)
-
-    def popleft(self) -> Key:
-        """Remove and return the oldest key."""
-        return (self._front or self._back).popleft()
-
-    def sift(self, gone: dict[Key, bool]) -> int:
-        """Examine the next few slots. Remove deleted keys from the queue and `gone`; return how many."""
-        size = len(gone)
-        for _ in range(min(SIFT_STEP, len(self._back))):
-            key = self._back.popleft()
-            if gone.pop(key, None) is None:
-                self._front.append(key)
-        if not self._back:
-            self._front, self._back = self._back, self._front  # A new round begins.
-        return size - len(gone)
-
-
-class _Ghosts:
-    """Recently evicted keys, in two unordered generations."""
-
-    __slots__ = ("_old", "_young")
-
-    def __init__(self) -> None:
-        self._young: dict[Key, None] = {}
-        self._old: dict[Key, None] = {}
-
-    def add(self, key: Key, *, limit: int) -> None:
-        """Remember a key. Both generations together hold between 2/3 and 4/3 of `limit` keys."""
-        self._young[key] = None
-        if 3 * len(self._young) > 2 * limit:
-            self._old, self._young = self._young, {}
-
-    def remove(self, key: Key) -> bool:
-        """Remove a key; return whether it was present."""
-        if key in self._young:
-            del self._young[key]
-            return True
-        if key in self._old:
-            del self._old[key]
-            return True
-        return False
 
 
 class TinyLfu:
@@ -282,29 +188,17 @@ class TinyLfu:
     Source: Einziger, Friedman, Manes, "TinyLFU: a highly efficient cache admission policy", ACM TOS 2017.
     """
 
-    __slots__ = (
-        "_candidate",
-        "_counts",
-        "_counts_before",
-        "_probation",
-        "_protected",
-        "_recent",
-        "_requests",
-        "_window",
-        "entries",
-        "record",
-    )
-
     def __init__(self) -> None:
         self.entries: Entries = {}
         self._recent: deque[Key] = deque(maxlen=RECENT_MAX)  # Contains only present keys.
         self.record: Callable[[Key], None] = self._recent.append
-        self._reset()
+        self.clear()
 
-    def _reset(self) -> None:
-        self._window: OrderedDict[Key, None] = OrderedDict()
-        self._probation: OrderedDict[Key, None] = OrderedDict()
-        self._protected: OrderedDict[Key, None] = OrderedDict()
+    def clear(self) -> None:
+        """Remove all keys and counts."""
+        self.entries.clear()
+        self._recent.clear()
+        self._window, self._probation, self._protected = Queue(), Queue(), Queue()
         self._candidate: Key | None = None
         self._counts: dict[Key, int] = {}
         self._counts_before: dict[Key, int] = {}
@@ -384,12 +278,6 @@ class TinyLfu:
         if head == candidate and len(parts[0]) == 1 and self._protected:
             return next(iter(self._protected))
         return head
-
-    def clear(self) -> None:
-        """Remove all keys and counts."""
-        self.entries.clear()
-        self._recent.clear()
-        self._reset()
 
 
 POLICIES: Final[Mapping[str, Callable[[], Policy]]] = {

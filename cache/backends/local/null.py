@@ -9,8 +9,6 @@ from cache.values.keys import Key
 
 
 class _EmptyStore(Store[V]):
-    __slots__ = ()
-
     def put(self, *args: object, **kwargs: object) -> None:
         self.sets += 1
 

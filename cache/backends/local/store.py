@@ -106,33 +106,6 @@ class Wheel:
 class Store(Generic[V]):
     """The entries of a cache, without a clock and without a loop."""
 
-    __slots__ = (
-        "_armed",
-        "_jitter",
-        "_max_bytes",
-        "_max_entries",
-        "_max_idle",
-        "_policy",
-        "_rng",
-        "_tagged",
-        "_tags",
-        "_used_at",
-        "_version",
-        "_versions",
-        "_weigh",
-        "_wheel",
-        "changes",
-        "copiers",
-        "deletes",
-        "entries",
-        "evictions",
-        "expired",
-        "hits",
-        "misses",
-        "sets",
-        "size_bytes",
-    )
-
     def __init__(
         self,
         policy: Policy,
@@ -261,11 +234,11 @@ class Store(Generic[V]):
             old = self.peek(key, now)
         self.sets += 1
         if old is None:
-            entries[key] = (value, expires_at, weight, 0, False)
+            entries[key] = (value, expires_at, weight, 0)
             self.size_bytes += weight
             self._policy.added(key)
         else:
-            entries[key] = (value, expires_at, weight, old[3], old[4])
+            entries[key] = (value, expires_at, weight, old[3])
             self.size_bytes += weight - old[2]
             if old[3] != USES_MAX:
                 self._policy.record(key)

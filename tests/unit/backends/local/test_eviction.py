@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.backends.local.eviction import (
-    GONE_MIN,
     POLICIES,
     RECENT_MAX,
     SHARE_MIN,
@@ -24,7 +23,7 @@ from cache.values.keys import Key
 
 def add(policy: Policy, key: Key) -> None:
     """Add `key` to the policy as the store does."""
-    policy.entries[key] = (None, 0.0, 0, 0, False)
+    policy.entries[key] = (None, 0.0, 0, 0)
     policy.added(key)
 
 
@@ -97,12 +96,10 @@ def test_s3fifo_forgets_places_of_removed_keys() -> None:
         add(policy, number)
         remove(policy, number)
 
-    assert len(policy._small) <= GONE_MIN + 1
-    assert len(policy._gone) <= GONE_MIN + 1
+    assert not policy._small
 
 
-def test_s3fifo_sifts_its_queues_step_by_step_and_keeps_their_order() -> None:
-    """Whatever is removed, the places of removed keys stay few beside the keys held."""
+def test_s3fifo_keeps_its_order_whatever_is_removed() -> None:
     policy, rng = S3Fifo(), Random(2)
     for number in range(4_000):
         add(policy, number)
@@ -111,24 +108,21 @@ def test_s3fifo_sifts_its_queues_step_by_step_and_keeps_their_order() -> None:
     for key in rng.sample(held, len(held)):
         remove(policy, key)
         held.remove(key)
-        assert len(policy._gone) <= max(GONE_MIN, len(held) // 8) + 500
         if len(held) == 300:
             break
 
     assert held == [evict(policy) for _ in range(300)]
-    assert len(policy._small) + len(policy._main) == len(policy._gone)
 
 
 def test_s3fifo_bounds_its_ghosts() -> None:
-    """At most 4/3 of the keys held."""
+    """At most as many as the keys held."""
     policy = S3Fifo()
     for number in range(10_000):
         add(policy, number)
         if number >= 90:
             evict(policy)
 
-    ghosts = policy._ghosts
-    assert 60 <= len(ghosts._young) + len(ghosts._old) <= 4 * 91 // 3 + 1
+    assert len(policy._ghosts) == 91
 
 
 def test_wtinylfu_lets_no_scan_in() -> None:
