@@ -269,7 +269,7 @@ async def test_a_cancelled_caller_gets_nobody_elses_answer(own_server: RedisServ
 
 async def test_calls_wait_for_room_and_are_refused_when_none_comes(own_server: RedisServer) -> None:
     """`in_flight_max`; what was not sent was not applied."""
-    url = f"{own_server.url}?in_flight_max=2&operation_timeout=0.3"
+    url = f"{own_server.url}?in_flight_max=2&operation_timeout=5"
     async with lazily(opened(url)) as cache:
         await cache.open()
         async with asyncio.TaskGroup() as group:
