@@ -21,14 +21,16 @@ from hypothesis import settings
 from tests.support.redis_servers import redis_servers  # noqa: F401  # a fixture for all tests
 
 QUICK = re.compile(r"tests/unit/|tests/integration/(campaigns|contract|docs|releases)/")
-"""These tests mark the slow ones among them. Of the others, few are quick; see `_is_slow`."""
+"""These tests mark the slow ones among them. The others are slow, but see `_is_slow`."""
 
 BASICS = re.compile(r"tests/integration/cluster/test_(formation|replication|crash|leave|join)\.py")
 """The basic life of a cluster, which every slice has in full."""
 
 MEMBERS = re.compile(
     r"tests/unit/cluster/(?!consistent|storage)"  # One host uses these two, too.
+    r"|tests/unit/durable/test_(task_)?cluster\.py"
     r"|tests/integration/(cluster|consensus|discovery|faults|monitoring)/"
+    r"|tests/integration/(deploy/test_deploy|durable/test_example)\.py"
 )
 """The other tests of members. A slice has a share of each file."""
 

@@ -23,7 +23,7 @@ SEEDS = 4
 """Runs of each schedule. Not every order of calls shows that its mechanism is missing."""
 
 
-@pytest.mark.sliced
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCHEDULES.glob("*.faults")))
 def test_schedule(name: str) -> None:
     schedule = parse((SCHEDULES / f"{name}.faults").read_text())
@@ -34,6 +34,7 @@ def test_schedule(name: str) -> None:
         assert result.faults
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_random_faults_break_no_invariant() -> None:
     results = [run_seed(MAPS, seed) for seed in range(16)]

@@ -22,6 +22,7 @@ def total(results: list[Result]) -> Counter[str]:
     return sum((Counter(result.counts) for result in results), Counter[str]())
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.sim
 @pytest.mark.parametrize("first", range(0, 24, BLOCK))

@@ -150,6 +150,7 @@ def test_kills_pauses_and_cuts_cause_no_stale_read(hosts):
     assert [] == wrong_reads(hosts)
 
 
+@pytest.mark.long
 def test_full_stops_cause_no_stale_read_in_any_order_of_starts(hosts):
     longest = 0.0
     for order in itertools.permutations(ALL):

@@ -178,6 +178,7 @@ class Workload:
         )
 
 
+@pytest.mark.sliced
 @pytest.mark.parametrize(
     "seed", [*range(15), *(pytest.param(n, marks=pytest.mark.slow) for n in range(15, 100))]
 )
