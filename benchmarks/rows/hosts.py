@@ -40,11 +40,18 @@ def members(case: Case, is_on_disk: bool) -> tuple[list[str], str]:
 
 
 def client_url(case: Case) -> str:
-    return f"client://{','.join(case.shared(members, False)[0])}/{case.disk.name}?secret={SECRET}"
+    return emptied(f"client://{','.join(case.shared(members, False)[0])}/bench?secret={SECRET}")
 
 
 def worker_url(case: Case, *, is_on_disk: bool = False) -> str:
-    return f"cluster://siblings/bench/{case.disk.name}?{case.shared(members, is_on_disk)[1]}"
+    return emptied(f"cluster://siblings/bench?{case.shared(members, is_on_disk)[1]}")
+
+
+def emptied(url: str) -> str:
+    """Remove the entries of earlier rows, as the other side does."""
+    with cache.SyncCache.open(url) as store:
+        store.clear()
+    return url
 
 
 def primary(case: Case) -> int:
@@ -115,7 +122,6 @@ ROWS = [
     worker("`set`", work=work.set_, **SMALL),
     awaited("`get`, 64 at once", work=partial(work.get, kind=work.CONCURRENT), **SMALL),
     awaited("`set`, 64 at once", work=partial(work.set_, kind=work.CONCURRENT), **SMALL),
-    client("`get` of a large value", work=work.get, **LARGE),
     three(
         "`cache members`",
         "command",
@@ -126,4 +132,5 @@ ROWS = [
         seconds_max=0.3,
         rounds=3,
     ),
+    client("`get` of a large value", work=work.get, **LARGE),
 ]
