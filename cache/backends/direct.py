@@ -39,6 +39,9 @@ POLL_MIN: Final = 0.0005
 POLL_MAX: Final = 0.02
 """The bounds of the time between two looks of a waiter. It grows with the time that nothing has changed."""
 
+THREAD_POLL_MIN: Final = 0.00005
+"""A thread can look sooner. An event loop would round this time to 0 or to a millisecond."""
+
 
 class DirectBackend:
     """A `Backend` on a store of this process. It starts nothing, and opens the files at the first call.
@@ -219,7 +222,7 @@ class DirectBackend:
         began_at = self.monotonic()
         if await is_blocking():
             while (waited := self.monotonic() - began_at) < seconds and self.marks(*marks) == marks:
-                time.sleep(_poll_interval(waited))  # noqa: ASYNC251
+                time.sleep(_poll_interval(waited, THREAD_POLL_MIN))  # noqa: ASYNC251
         elif seconds > 0 and self.marks(*marks) == marks:
             loop = asyncio.get_running_loop()
             watcher = self._watchers.get(loop) or self._watchers.setdefault(
@@ -256,8 +259,8 @@ class DirectBackend:
             self.store.leave(self)
 
 
-def _poll_interval(waited: float) -> float:
-    return min(POLL_MIN + waited / 8, POLL_MAX)
+def _poll_interval(waited: float, least: float = POLL_MIN) -> float:
+    return min(least + waited / 8, POLL_MAX)
 
 
 class _Watcher:

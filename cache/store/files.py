@@ -39,9 +39,12 @@ TICK_STEPS: Final = 1000
 STEP_BYTES_MAX: Final = 64 << 10
 """Bytes that are written to a shard between two rounds of upkeep. A small limit has smaller steps."""
 
+CHECKPOINT_PAGES: Final = 64
+"""The size at which a write-ahead log is copied to its file. Small logs stay in the processor's cache."""
+
 LOG_PAGES_MAX: Final = 250
 LOG_BYTES_MAX: Final = 16 << 20
-"""The size at which a write-ahead log is copied to its file, and the size that shows a stopped reader."""
+"""The size to which a log is cut afterwards, and the size that shows a stopped reader."""
 
 FULL_BYTES: Final = 1 << 20
 """With less free space than this, an I/O error means a full disk."""
@@ -258,7 +261,7 @@ class Files:
             shard.file = ShardFile(folder / f"{shard.number}.{shard.generation}")
             shard.connection = shard.file.connection
             pages = max(16, min(LOG_PAGES_MAX, self.settings.limit >> 19))
-            shard.connection.wal_autocheckpoint(pages)
+            shard.connection.wal_autocheckpoint(min(pages, CHECKPOINT_PAGES))
             shard.connection.pragma("journal_size_limit", pages * 4400)
         shard.stuck.clear()
         shard.rows = self.layout.rows(

@@ -32,6 +32,7 @@ from cache.store.counts import AddCalls, Tally
 from cache.store.files import Files, Layout, Remembered
 from cache.store.folder import Life, Place, join
 from cache.store.header import BORN_AT, CHANGED, ORIGIN, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
+from cache.store.large_values import LARGE_BYTES
 from cache.store.operation import Check, Operation
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
@@ -265,8 +266,11 @@ class Store:
                 files.recent_bytes += size
                 if files.recent_bytes > self.recent_bytes_max:
                     files.recent, files.recent_bytes = {}, size
-                remembered = slot, stamp_now, until, value
-                files.recent.setdefault(name, {})[key if type(key) is str else at[1]] = remembered
+                recent = files.recent.setdefault(name, {})
+                known = key if type(key) is str else at[1]
+                # Keeping a large value takes longer than reading it, so it must first be read twice.
+                is_worth = size < LARGE_BYTES or known in recent
+                recent[known] = (slot, stamp_now, until, value) if is_worth else _FORGOTTEN
         return value
 
     def peek_many(self, name: str, keys: list[Key], room: float = math.inf) -> list[bytes | None]:
