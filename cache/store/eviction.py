@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+from msgspec import Struct
 
 from cache.store.addresses import SHARD_SHIFT, At
 from cache.store.header import READ_MASK, Header
@@ -27,14 +29,14 @@ ROUNDS: Final = 4
 PURGE: Final = 256
 """Expired entries that one transaction removes."""
 
-SPARE_BYTES_MAX: Final = 128 << 10
+SPARE_BYTES_MAX: Final = 4 << 20
 """A round frees this much beyond the excess, or a 64th of a small limit, so that rounds are rare."""
 
 Try = Callable[[Operation[Any]], Any]  # Any: the operation's result
 """Runs an operation once. Returns None if another process is in the way."""
 
 
-class Candidate(NamedTuple):
+class Candidate(Struct, frozen=True, order=True, gc=False):
     """An entry of a sample."""
 
     map: str
@@ -70,8 +72,10 @@ class Evict(Operation[bool], frozen=True):
     victims: list[Candidate]
 
     def apply(self, rows: Rows, now: float) -> bool:
-        for one in self.victims:
-            rows.evict(one.map, one.spot, one.version, now)
+        for name in dict.fromkeys(one.map for one in self.victims):
+            rows.evict(
+                name, {one.spot: one.version for one in self.victims if one.map == name}, now
+            )
         return True
 
 
@@ -184,16 +188,15 @@ class Eviction:
         """Evict up to a quarter of a sample, but never the entry that was just written."""
         samples = (self._attempt(Sample(at, self._chance(), self._chance())) for at in places)
         sample = [one for found in samples for one in found or () if one.spot != latest[2]]
-        victims: list[Candidate] = []
-        for one in self._in_order(sample, now)[: math.ceil(len(sample) / 4)]:
-            if wanted_bytes <= 0 and len(victims) >= wanted_entries:
+        victims: dict[int, list[Candidate]] = {}
+        for count, one in enumerate(self._in_order(sample, now)[: math.ceil(len(sample) / 4)]):
+            if wanted_bytes <= 0 and count >= wanted_entries:
                 break
-            victims.append(one)
+            victims.setdefault(one.spot >> SHARD_SHIFT, []).append(one)
             wanted_bytes -= one.bytes
         evicted: list[Candidate] = []
         for at in places:
-            here = [one for one in victims if one.spot >> SHARD_SHIFT == at[2] >> SHARD_SHIFT]
-            if here and self._attempt(Evict(at, here)):
+            if (here := victims.get(at[2] >> SHARD_SHIFT)) and self._attempt(Evict(at, here)):
                 evicted += here
                 if self._measure(at):
                     self._attempt(Purge(at))
@@ -201,10 +204,12 @@ class Eviction:
 
     def _in_order(self, sample: list[Candidate], now: float) -> list[Candidate]:
         reads, origin, rules = self._header.reads, self._settings.origin, self._settings.rules
+        by_age = {name for name in {one.map for one in sample} if rules(name).eviction == OLDEST}
         ranked = []
         for one in sample:
-            read_at = 0.0 if rules(one.map).eviction == OLDEST else reads[one.spot & READ_MASK]
-            used_at = max(one.version / VERSIONS_PER_SECOND, read_at and read_at + origin)
+            used_at = one.version / VERSIONS_PER_SECOND
+            if read_at := 0.0 if one.map in by_age else reads[one.spot & READ_MASK]:
+                used_at = max(used_at, read_at + origin)
             ranked.append((used_at if one.deadline > now else 0.0, read_at, one))
         ranked.sort(reverse=True)
         room = sum(one.bytes for one in sample) / 2

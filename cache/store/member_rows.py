@@ -238,12 +238,12 @@ class MemberRows(Rows):
             self.note_change(EntryChange(*at))  # The other side of a split may have the key.
         return entry
 
-    def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> None:
+    def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> bool:
         spot = self._spot(entry.id)
         if kind != "expired" or is_collection(entry.value):  # Each replica purges its own values.
             self.note_change(EntryChange(of.name, entry.key, spot))
-        if not self._is_copying and self._partition(spot) in self._holdings.owned:
-            super()._report(of, entry, kind, now)
+        is_own = not self._is_copying and self._partition(spot) in self._holdings.owned
+        return is_own and super()._report(of, entry, kind, now)
 
     # -- copies --------------------------------------------------------------------------------
 

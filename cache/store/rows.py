@@ -515,6 +515,7 @@ class Rows:
     def _remove(self, of: MapRow, entries: Sequence[Entry], kind: str, now: float) -> int:
         """Remove entries, and return how many had not expired."""
         count, reads = 0, self._header.reads
+        losses = {"expired": 0, "evicted": 0}
         for entry in entries:
             self._stamp(entry.id)
             reads[entry.id >> PROBE_BITS & READ_MASK] = 0
@@ -525,8 +526,13 @@ class Rows:
             elif entry.value:
                 self.written += self.large.release(entry.value)
             is_live = entry.deadline > now and kind != "expired"
-            self._report(of, entry, kind if is_live else "expired", now)
+            cause = kind if is_live else "expired"
+            if self._report(of, entry, cause, now) and cause in losses:
+                losses[cause] += 1
             count += is_live
+        if any(losses.values()):
+            query = "update maps set expired = expired + ?, evicted = evicted + ? where number = ?"
+            self.run(query, (*losses.values(), of.number))
         self.written += ROW_BYTES * len(entries)
         if len(entries) == 1:
             self.run("delete from entries where id = ?", entries[0][:1])
@@ -535,11 +541,11 @@ class Rows:
             self.run("delete from entries where id in (select value from json_each(?))", (ids,))
         return count
 
-    def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> None:
-        if kind in ("expired", "evicted"):
-            self.run(f"update maps set {kind} = {kind} + 1 where number = ?", (of.number,))
+    def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> bool:
+        """Tell those who follow a map of a removal, and return whether it counts here."""
         if of.is_followed:
             self._log(of, kind, entry.key, self.large.read(entry.value), now)
+        return True
 
     # -- many entries --------------------------------------------------------------------------
 
@@ -680,9 +686,15 @@ class Rows:
             ).fetchall()
         return found
 
-    def evict(self, name: str, spot: int, version: int, now: float) -> None:
-        """Remove an entry of a `sample`, unless it has been written since."""
-        first = (self._number(name) or 0) << MAP_SHIFT | (spot & IN_SHARD) << PROBE_BITS
-        values = (first, first + PROBES - 1, version)
-        found = self._select("id between ? and ? and version = ?", values, with_values=False)
-        self.remove_each(name, found, "evicted", now)
+    def evict(self, name: str, versions: dict[int, int], now: float) -> None:
+        """Remove entries of a `sample`, by their spots, unless they have been written since."""
+        base = (self._number(name) or 0) << MAP_SHIFT
+        wanted = {base | (spot & IN_SHARD) << PROBE_BITS: one for spot, one in versions.items()}
+        found = self._select(
+            f"id between first and first + {PROBES - 1}",
+            (str(list(wanted)),),
+            with_values=False,
+            source="(select value as first from json_each(?)) cross join entries",
+        )
+        unchanged = [one for one in found if wanted[one.id & -PROBES] == one.version]
+        self.remove_each(name, unchanged, "evicted", now)
