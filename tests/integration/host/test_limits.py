@@ -67,7 +67,7 @@ def test_expired_entries_give_their_memory_to_later_ones(url, folder):
             until(lambda items=items: not shop.get_many(items))
             sizes.append(bytes_of_rows(folder))
 
-        assert max(sizes) < sizes[1] + 10 * MIB
+        assert max(sizes) < 48 * MIB  # One round takes 22, and the write-ahead logs 18.
         assert 0 == shop.size()
 
 
