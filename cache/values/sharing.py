@@ -10,7 +10,7 @@ import datetime as dt
 import enum
 import sys
 from array import array
-from collections import deque
+from collections import ChainMap, UserDict, UserList, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from copy import copy, deepcopy
@@ -306,6 +306,7 @@ def _adder(kind: Any) -> Callable[[_Recipe, Any], int | None]:
         (issubclass(kind, enum.Enum) or orm_attributes(kind), lambda recipe, value: None),
         (_is_response(kind), _Recipe.add_response),
         (is_record and kind.__eq__ is not object.__eq__, _Recipe.add_record),
+        (issubclass(kind, (ChainMap, UserDict, UserList)), _Recipe.add_record),
         (is_struct, _Recipe.add_struct),
         (issubclass(kind, CONTAINERS), _Recipe.add_subclass),
         (issubclass(kind, (bytearray, array)) or hasattr(kind, "__array__"), _Recipe.add_array),

@@ -134,7 +134,7 @@ class LocalCache(InProcessCache[V]):
         self.copy_value: Callable[[V], V] = _round_trip(serializer) if strict else _deep_copy
         self._is_strict, self._serializer = strict, serializer
         self._monotonic = self._clock.monotonic
-        self._has_max_idle = idle is not None
+        self._has_max_idle, self._has_max_bytes = idle is not None, max_bytes is not None
         self._sweep_at = -math.inf
         self._timer: asyncio.TimerHandle | threading.Timer | None = None
         self._timer_loop: asyncio.AbstractEventLoop | None = None
@@ -223,8 +223,8 @@ class LocalCache(InProcessCache[V]):
         """Keep the `copier` of a stored value, so that only its first copy examines it."""
         if (known := self._store.copiers.get(key)) is not None and known[0] is value:
             return known[1]()
-        if type(value) in IMMUTABLE:
-            return value
+        if type(value) in IMMUTABLE or self._has_max_bytes:  # No limit would count a copier.
+            return private_copy(value)
         entry, copy, store = self._store.entries.get(key), copier(value), self._store
         with self._lock:
             if entry is not None and entry[0] is value and store.entries.get(key) is entry:

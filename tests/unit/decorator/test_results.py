@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gc
 import io
 import threading
+import tracemalloc
 from array import array
-from collections import OrderedDict, defaultdict, deque
+from collections import ChainMap, OrderedDict, UserDict, defaultdict, deque
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
@@ -353,3 +355,32 @@ async def test_invalidate_ignores_a_helper_of_that_name_in_a_custom_cache() -> N
 def test_a_result_without_time_to_live_names_the_remedy() -> None:
     with pytest.raises(ValueError, match=r"^Loaded: ttl=0: .*store=False"):
         Loaded("token", ttl=0)
+
+
+@pytest.mark.parametrize("kind", [UserDict, ChainMap])
+def test_each_caller_gets_its_own_mapping(kind) -> None:
+    @SyncCache("local://").cached(key="settings", ttl=60)
+    def settings():
+        return kind({"tags": []})
+
+    settings()["tags"].append("changed")
+
+    assert {"tags": []} == settings()
+
+
+def test_hits_take_no_memory_beyond_max_bytes() -> None:
+    @SyncCache("local://?max_bytes=1MiB").cached(ttl=60)
+    def order(number):
+        return [{"line": [line]} for line in range(50)]
+
+    def memory_after_calls():
+        assert all(map(order, range(100)))
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    tracemalloc.start()
+    try:
+        filled = memory_after_calls()
+        assert memory_after_calls() < 1.1 * filled
+    finally:
+        tracemalloc.stop()
