@@ -21,6 +21,7 @@ from cache.store.addresses import SHARD_SHIFT, SHARDS, At, locate, parts
 from cache.store.eviction import Eviction
 from cache.store.folder import Life, end
 from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header, cell_of
+from cache.store.large_values import ReusedError
 from cache.store.operation import Check, Operation
 from cache.store.rows import Rows
 from cache.store.settings import Settings
@@ -147,6 +148,7 @@ class Files:
                     # One call into C, which no interrupt can precede, ends the lock or the snapshot.
                     rows.run("rollback" if shard.connection.in_transaction else "")
                     rows.changes.clear()
+                    header.written[number] += rows.written  # The next upkeep removes its files.
                     raise
                 finally:
                     header.writing[shard.mark] = 0
@@ -187,10 +189,26 @@ class Files:
     def _transact(
         self, shard: _Shard, rows: Rows, operation: Operation[R], check: Check | None
     ) -> R:
-        rows.run("begin immediate" if operation.writes else "begin")
+        if not operation.writes:
+            try:
+                return self._apply(shard, rows, operation, None, locks=False)
+            except ReusedError:  # Without the lock, a frequent writer could starve a slow read.
+                rows.run("rollback")
+        return self._apply(shard, rows, operation, check, locks=True)
+
+    def _apply(
+        self,
+        shard: _Shard,
+        rows: Rows,
+        operation: Operation[R],
+        check: Check | None,
+        *,
+        locks: bool,
+    ) -> R:
+        rows.run("begin immediate" if locks else "begin")
         known = len(rows.numbers)
         try:
-            if operation.writes:  # The ticks of a reader or a waiter would hide a stopped writer.
+            if locks:  # The ticks of a reader or a waiter would hide a stopped writer.
                 self._require_current(shard)  # The files of large values may be being copied.
                 rows.large.released.clear()
                 shard.connection.set_progress_handler(shard.tick, TICK_STEPS)

@@ -7,6 +7,7 @@ a file, and never one to which a committed row refers. So a kill or a rollback l
 
 from __future__ import annotations
 
+import itertools
 import os
 import struct
 from contextlib import suppress
@@ -30,6 +31,10 @@ BLOCK_BYTES: Final = 4096
 
 SPARE_BYTES_MAX: Final = 2 << 20
 """The spare files that a shard keeps. A limit below 256 MiB has less."""
+
+
+class ReusedError(BusyError):
+    """The file of a value has been reused since the snapshot began."""
 
 
 class LargeValues:
@@ -65,10 +70,13 @@ class LargeValues:
         return REFERENCE.pack(REFERS, number, len(value), seed, checksum), len(value) + BLOCK_BYTES
 
     def _take(self, size: int) -> int:
-        query = "select number from spare_files order by abs(size - ?) limit ?"
+        # After a rollback a file keeps its new size, which must not be far above the counted one.
+        query = (
+            "select number from spare_files where 2 * size >= ?1 order by abs(size - ?1) limit ?2"
+        )
         spare = self._run(query, (size, len(self.released) + 1)).fetchall()
         number: int | None = next((one for (one,) in spare if one not in self.released), None)
-        if number is None:  # After a rollback, the same number comes again, and so no file is lost.
+        if number is None:
             number = self._run(
                 "insert into spare_files default values"
             ).connection.last_insert_rowid()
@@ -79,7 +87,7 @@ class LargeValues:
         """Return the value for what an entry holds.
 
         Raises:
-            BusyError: the file has been reused since the snapshot began.
+            ReusedError: the file has another value.
             DamagedError: a later snapshot has the same reference, so that was not the cause.
         """
         if held[:1] != REFERS or not self._folder:
@@ -96,7 +104,7 @@ class LargeValues:
         if held == self._missed:
             raise DamagedError("the file of a large value has changed or is gone")
         self._missed = held
-        raise BusyError("a large value was replaced")
+        raise ReusedError("a large value was replaced")
 
     def release(self, held: bytes) -> int:
         """Make the file of an entry spare, if it has one, and return its size."""
@@ -107,8 +115,18 @@ class LargeValues:
         self._run("insert into spare_files values (?, ?)", (number, size))
         return int(size)
 
+    def orphans(self) -> list[str]:
+        """Return the new files of a transaction that has not committed. They follow the last number."""
+        if not self._folder:
+            return []
+        last = self._run("select seq from sqlite_sequence where name = 'spare_files'", ()).get or 0
+        paths = (f"{self._folder}/{number}" for number in itertools.count(last + 1))
+        return list(itertools.takewhile(os.path.exists, paths))
+
     def purge(self, room: int, limit: int) -> bool:
-        """Remove up to `limit` of the spare files beyond `room` bytes. Return whether there were any."""
+        """Remove the orphans, and up to `limit` spare files beyond `room`. Return whether any were spare."""
+        for path in reversed(self.orphans()):  # A kill must leave no gap.
+            os.unlink(path)  # noqa: PTH108
         sums = "select number, sum(size) over (order by size, number) as bytes from spare_files"
         query = f"select number from ({sums}) where bytes > ? order by bytes desc limit ?"  # noqa: S608
         beyond = self._run(query, (room, limit)).fetchall() if self._folder else ()

@@ -671,7 +671,7 @@ class Rows:
             or exists (select 1 from records where deadline <= ?1)
             or exists (select 1 from collections where entry is null)
             or (select total(size) from spare_files) > ?2"""
-        return bool(self.run(query, (now, self._spare_bytes_max)).get)
+        return bool(self.run(query, (now, self._spare_bytes_max)).get or self.large.orphans())
 
     def sample(self, name: str, share: float, limit: int) -> list[tuple[int, int, int, float]]:
         """Return the spot, version, bytes and deadline of entries, from a share of the way through a map."""

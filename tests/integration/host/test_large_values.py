@@ -83,6 +83,54 @@ def test_a_transaction_that_fails_leaves_the_value_that_it_had_removed(shop, fol
     assert 2 == len(list(folder.rglob("large/*")))
 
 
+class FillAndFail(Operation, frozen=True):
+    def apply(self, rows, now):
+        for number in range(20):
+            rows.put((self.at[0], b"s%d" % number, self.at[2] ^ number), PAGE, now + 600, (), now)
+        raise ValueError("too late")
+
+
+def test_the_next_write_removes_the_files_of_a_transaction_that_failed(shop, folder):
+    shop.set(0, "small")
+    with pytest.raises(ValueError, match="too late"):
+        shop.cache._backend.store.run(FillAndFail(locate("shop", encode_key(0))))
+    assert bytes_of_files(folder) == 20 * len(PAGE)
+
+    shop.set(0, "other")
+
+    assert bytes_of_files(folder) == 0
+
+
+class SlowRead(Operation, frozen=True):
+    meanwhile: object
+    writes = False
+
+    def apply(self, rows, now):
+        rows.find(self.at)
+        self.meanwhile()
+        return rows.get(self.at, now).value
+
+
+def blank_the_page(shop):
+    for _ in range(3):
+        shop.set("page", bytes(100_000))
+
+
+def test_a_writer_cannot_starve_a_slow_read(shop, start):
+    shop.set("page", PAGE)
+    writer, attempts = start(), []
+
+    def rewrite():
+        attempts.append(len(attempts))
+        if len(attempts) == 1:
+            writer.begin(blank_the_page)
+            writer.result()
+
+    value = shop.cache._backend.store.run(SlowRead(locate("shop", encode_key("page")), rewrite))
+
+    assert (encode_value(bytes(100_000)), [0, 1]) == (value, attempts)
+
+
 class PutAndGet(Operation, frozen=True):
     value: bytes
 
