@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from cache.cli.options import Target, target_options, typed
+from cache.cli.options import Target, target_options, typed, work_url
 from cache.cli.outcome import run, say
 from cache.cli.runs import load_app
 from cache.values.options import ADDRESS, SECRET
@@ -45,7 +45,7 @@ def dashboard(
 
     from cache.cli.dashboard_server import serve
 
-    work = work or target.url
+    work = work or (target.app and work_url(target.app, target.directory))
     app = load_app(None, None, work) if work else None
     # A given token is not printed, because the output may go to a log.
     fragment = "" if token else f"#token={(token := secrets.token_urlsafe(18))}"

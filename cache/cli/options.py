@@ -57,34 +57,26 @@ class Target:
         """The application's name, or else the address."""
         return self.app or self.at
 
-    @property
-    def url(self) -> str | None:
-        """The URL of the application's siblings; None without an application."""
-        return self.app and siblings_url(self.app, self.directory)
-
     def find(self) -> list[str]:
         """Return the addresses to try now."""
         if self.app is None:
             return [self.at]
         from cache.cluster.hosting.files import MemberFiles
 
-        files = MemberFiles(self._place(self.app).of_member())
+        files = MemberFiles(_place_of(self.app, self.directory).of_member())
         card = files.running_card()
         return [card.local] if card and card.local else []
 
     def has_store(self) -> bool:
         """Return whether the application has a store on this host."""
-        return self.app is not None and (self._place(self.app).home() / "header").exists()
-
-    def _place(self, app: str) -> Place:
-        from cache.cluster.discovery.siblings import Siblings
-        from cache.store.folder import Place
-
-        return Place.of(Siblings(app, self.directory).app, self.directory, None, None)
+        return (
+            self.app is not None
+            and (_place_of(self.app, self.directory).home() / "header").exists()
+        )
 
     def _stored_apps(self, app: str) -> list[str]:
         """Return the applications whose stores lie beside the place of `app`."""
-        meeting = self._place(app).meeting
+        meeting = _place_of(app, self.directory).meeting
         ending = meeting.name.removeprefix(app)
         names = (one.name.removesuffix(ending) for one in meeting.parent.glob(f"*{ending}"))
         return sorted(name for name in names if replace(self, app=name).has_store())
@@ -107,8 +99,17 @@ class Target:
         return f"cannot connect to {self.name}: {reason.replace(f'{self.at}: ', '')}"
 
 
-def siblings_url(app: str, directory: str | None) -> str:
-    """Return the URL for --app and --directory."""
+def _place_of(app: str, directory: str | None) -> Place:
+    from cache.cluster.discovery.siblings import Siblings
+    from cache.store.folder import Place
+
+    return Place.of(Siblings(app, directory).app, directory, None, None)
+
+
+def work_url(app: str, directory: str | None) -> str | None:
+    """Return the URL of an application's jobs, or None if it has `peers`, which its name does not show."""
+    if (_place_of(app, directory).of_member().home() / "header").exists():
+        return None
     query = f"?{urlencode({'directory': directory}, quote_via=quote)}" if directory else ""
     return f"cluster://siblings/{app}{query}"
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
-from cache.cli.options import json_option, siblings_url
+from cache.cli.options import json_option, work_url
 from cache.cli.outcome import NOT_FOUND, USAGE, fail, run, say, say_json, warn
 from cache.cli.tables import duration, local_time, table
 from cache.errors import ConfigError, UnknownRunError
@@ -100,7 +100,9 @@ def _chosen_app(context: click.Context, option: click.Parameter, name: str | Non
     before = context.find_root().params
     is_typed = context.get_parameter_source("app") is click.core.ParameterSource.COMMANDLINE
     if before.get("app") and not is_typed:
-        name = siblings_url(before["app"], before["directory"])
+        if (name := work_url(before["app"], before["directory"])) is None:
+            remedy = "name its jobs as in `cache runs list --app URL`, with the URL's peers"
+            fail(f"{before['app']} runs on several hosts; {remedy}", USAGE)
     if name is None:
         raise click.MissingParameter(ctx=context, param=option)
     return load_app(context, option, name)

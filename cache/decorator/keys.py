@@ -3,7 +3,8 @@
 A template is text with fields: `{user_id}`, or `{user.id}` for an attribute. Calls, indexing and format
 specifications are not supported. A scalar is inserted as in an f-string, because applications write the same
 tag or key with one. A key inserts other values as a default key does, and a tag rejects them.
-So 7 and "7" give the same key in a template, but different default keys.
+So 7 and "7" give the same key in a template, but different default keys. Only the text "None" is escaped,
+because a request could otherwise store its result for the callers that omit an argument.
 
 A separator inside a value could give two calls the same key: `{a}:{b}` with ("x:y", "z") and ("x", "y:z").
 The first character of each separator is therefore escaped as %XX inside the values of a key. Tags are not
@@ -36,6 +37,7 @@ from cache.errors import CodecError, ConfigError
 from cache.values.keys import Key
 
 ESCAPE: Final = "%"
+NONE_AS_TEXT: Final = "%4Eone"
 Values = Sequence[Any]  # Any: arguments of functions of any kind
 
 
@@ -61,8 +63,8 @@ class Field:
         value = values[self._place]
         if self._read is not None:
             value = self._read(value)
-        text = value if type(value) is str else write(value)
-        if self._escapes:
+        text = write(value)
+        if self._escapes and text is not NONE_AS_TEXT:
             text = text.translate(self._escapes)
         return self._before + text
 
@@ -148,7 +150,7 @@ class Template:
         try:
             if self._only_place is not None:  # Inlines `Field.text` for the usual template.
                 value = values[self._only_place]
-                if type(value) is not str and type(value) is not int:
+                if type(value) is not int and (type(value) is not str or value == "None"):
                     value = self._write(value)
                 return f"{self._start}{value}{self._end}"
             if len(self._fields) == 1:
@@ -173,6 +175,8 @@ class Template:
 
 def _key_text(value: object) -> str:
     """Return a value's f-string if that identifies it, and otherwise its canonical text."""
+    if type(value) is str:
+        return NONE_AS_TEXT if value == "None" else value
     if type(value) in ATOMS and type(value) not in (datetime, time):
         return str(value)
     exact = canonical_text(value)

@@ -19,6 +19,7 @@ from cache.values.value_types import (
     annotated_function,
     evaluate,
     names_class,
+    omit_unset,
 )
 
 # Any: results and annotations of every kind, in this whole module.
@@ -40,10 +41,14 @@ class ResultType:
 
     def to_data(self, value: object) -> object:
         """Return a result as the cache stores it, or as `Unstorable` if it does not fit the annotation."""
+        if self._type is None:
+            return value
         try:
-            return value if self._type is None else decode_value(self._type.encode(value))
+            data = decode_value(self._type.encode(value))
         except CodecError as error:
             return Unstorable(value, str(error))
+        omit_unset(value, data)
+        return data
 
     def rebuild(self, data: object) -> Any:
         """Return the result that `data` stands for, or `ABSENT` if it does not fit the annotation."""

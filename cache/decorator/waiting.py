@@ -43,7 +43,9 @@ async def within(
         if not timeout.expired():
             raise
         late = OperationTimeoutError if is_write else UnavailableError
-        raise late(f"no response from the cache within {seconds:g} s") from error
+        raise late(
+            f"no response from the cache within {seconds:g} s; large values need a longer timeout="
+        ) from error
 
 
 @coroutine

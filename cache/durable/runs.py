@@ -11,7 +11,7 @@ from typing import Final, Generic, TypeVar
 from msgspec.structs import replace
 
 from cache.durable.client import Client
-from cache.durable.config import check_name, instant
+from cache.durable.config import Duration, check_name, instant, seconds
 from cache.durable.data.queries import FindRuns, Page, ReadRuns
 from cache.durable.data.requests import Cancel, Once, Purge, Retry, Send, receipt_of
 from cache.durable.data.rows import RunState, StepKind
@@ -48,13 +48,32 @@ class Run(Generic[R]):
     def __repr__(self) -> str:
         return f"<Run {self.id}>"
 
-    async def result(self) -> R:
-        """Wait for the end of the run, however long that takes, and return its result.
+    async def result(self, timeout: Duration | None = None) -> R:
+        """Wait for the end of the run, and return its result.
 
         Raises:
             TaskFailedError: its last attempt failed. `__cause__` is that attempt's exception.
             RunCancelledError: it was cancelled.
+            TimeoutError: it has not ended within `timeout`. It goes on.
         """
+        if timeout is None:
+            return await self._result()
+        limit = seconds("timeout", timeout)
+        if current_branch("result") is not None:
+            raise UsageError(
+                "result(timeout=…) would differ in each replay of a workflow; give the task a timeout"
+            )
+        if limit == 0 and (await self.status()).state.has_ended:
+            return await self._result()  # `wait_for` would not even begin.
+        try:
+            return await asyncio.wait_for(self._result(), limit)
+        except TimeoutError as error:
+            if error.args:  # The library's own timeouts have a text.
+                raise
+            text = f"run {self.id} has not ended within timeout={limit:g} s; it goes on"
+            raise TimeoutError(text) from None
+
+    async def _result(self) -> R:
         check_may_await_run()
         decode = functools.partial(decode_result, self._codec.decode, f"run {self.id}")
         result: R

@@ -10,7 +10,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, cast
 
 from cache.durable.app import App
 from cache.durable.commits import Deferred
-from cache.durable.config import Duration, seconds
+from cache.durable.config import Duration
 from cache.durable.data.requests import Submit
 from cache.durable.databases.memory import InMemory
 from cache.durable.ending import close_at_sigterm, is_child, is_pool_child
@@ -191,21 +191,8 @@ class SyncRun(Generic[R]):
         return f"<SyncRun {self.id}>"
 
     def result(self, timeout: Duration | None = None) -> R:
-        """Return the result, see `Run.result`. After `timeout`, raise `TimeoutError`; the run goes on."""
-        limit = None if timeout is None else seconds("timeout", timeout)
-
-        async def wait() -> R:
-            if limit == 0 and (await self._run.status()).state.has_ended:
-                return await self._run.result()  # `wait_for` would not even begin.
-            try:
-                return await asyncio.wait_for(self._run.result(), limit)
-            except TimeoutError as error:
-                if error.args or limit is None:  # The library's own timeouts have a text.
-                    raise
-                text = f"run {self.id} has not ended within timeout={limit:g} s; it goes on"
-                raise TimeoutError(text) from None
-
-        result: R = self._call(wait)
+        """Return the result, see `Run.result`."""
+        result: R = self._call(self._run.result, timeout)
         return result
 
     def status(self) -> RunStatus:

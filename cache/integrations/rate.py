@@ -47,6 +47,8 @@ class SyncLimiter:
     """The blocking version of `Limiter`."""
 
     def __init__(self, cache: SyncCache[Any], rate: str, *, name: str = "") -> None:
+        if not isinstance(cache, SyncCache):
+            raise ConfigError("SyncLimiter needs a SyncCache; use Limiter with an async cache")
         self._limiter = Limiter(cache.cache, rate, name=name)
         self._run = cache._run
 

@@ -22,7 +22,7 @@ import msgspec
 from cache.errors import CodecError, ConfigError
 from cache.values.codec import UNDECLARED, decode_value, encode_value
 from cache.values.msgpack_extensions import plain_dict
-from cache.values.sharing import IMMUTABLE, RECORD_MARKS, orm_attributes
+from cache.values.sharing import CONTAINERS, IMMUTABLE, RECORD_MARKS, orm_attributes
 
 # Any: values and annotations of every kind, in this whole module.
 
@@ -158,6 +158,24 @@ def instances(value: Any, data: Any) -> Iterator[tuple[object, dict[Any, Any], d
     for inner, stored in pairs:
         if type(inner) not in IMMUTABLE:
             yield from instances(inner, stored)
+
+
+def omit_unset(value: Any, data: Any) -> None:
+    """Remove from `data` the unset fields of models that would get the same default again.
+
+    They then come back unset, as `exclude_unset` needs.
+    """
+    for instance, own, stored in instances(value, data):
+        kind: Any = type(instance)
+        if _is_model(kind):
+            for name in own.keys() - instance.model_fields_set:  # type: ignore[attr-defined]
+                if name in kind.model_fields and _is_default(kind.model_fields[name], own[name]):
+                    del stored[name]
+
+
+def _is_default(field: Any, value: object) -> bool:
+    default = field.default_factory() if field.default_factory in CONTAINERS else field.default
+    return value is default or (type(value) is type(default) in CONTAINERS and value == default)
 
 
 def _reject_built_in_bases(part: Any, seen: set[int]) -> None:

@@ -11,8 +11,10 @@ from pathlib import Path
 
 import apsw
 import pytest
+from click.testing import CliRunner
 
 import cache
+from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.raft import RaftConfig
@@ -115,6 +117,9 @@ async def test_orders_survive_kills_of_workers_and_of_a_member(hosts, start_work
         finally:
             await shop.app.close()
         listed = python("-m", "cache", "runs", "list", "--json", "--app", urls[2])
+        if kind == "siblings":
+            named = ["--app", "shop", "--directory", str(three[2].folder), "runs", "list"]
+            assert "runs on several hosts" in CliRunner().invoke(cli, named).stderr
         groups = python("-m", "cache", "raft", "info", "--json", "--at", three[2].address)
 
     assert {run.id for run in runs} <= {one["id"] for one in json.loads(listed)["runs"]}

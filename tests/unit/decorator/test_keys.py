@@ -481,3 +481,11 @@ async def test_invalidate_rejects_a_short_call_that_lacks_an_argument_of_the_key
 
     with pytest.raises(TypeError, match="missing 1 required"):
         await read.invalidate(2)
+
+
+@pytest.mark.parametrize("template", ["list:{brand}", "list:{page}:{brand}"])
+def test_the_text_none_cannot_take_the_key_of_an_omitted_argument(template) -> None:
+    @cached(CACHE, key=template)
+    async def products(brand=None, page=1): ...
+
+    assert products.key_for() == template.format(brand=None, page=1) != products.key_for("None")

@@ -17,12 +17,13 @@ from dataclasses import dataclass, make_dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from uuid import UUID, uuid4
 
 import flask
 import msgspec
 import pytest
 from aiohttp import web
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from starlette.responses import JSONResponse, StreamingResponse
 
 from cache import Cache, Loaded, SyncCache
@@ -384,3 +385,29 @@ def test_hits_take_no_memory_beyond_max_bytes() -> None:
         assert memory_after_calls() < 1.1 * filled
     finally:
         tracemalloc.stop()
+
+
+class Line(BaseModel):
+    sku: str
+    note: str | None = None
+
+
+class Offer(BaseModel):
+    id: int
+    discount: int = 0
+    tags: list[str] = []
+    lines: list[Line] = Field(default_factory=list)
+    token: UUID = Field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize("given", [{}, {"discount": 0}, {"lines": [{"sku": "a"}]}])
+def test_the_unset_fields_of_a_stored_model_stay_unset(given) -> None:
+    made = Offer(id=1, **given)
+
+    @SyncCache("local://?strict=true").cached(key="offer", ttl=60)
+    def offer() -> Offer:
+        return made
+
+    for result in (offer(), offer()):
+        assert result.model_dump() == made.model_dump()
+        assert result.model_dump(exclude_unset=True, exclude={"token"}) == {"id": 1, **given}

@@ -249,3 +249,14 @@ def test_a_run_whose_arguments_are_damaged_fails_without_executing():
         return (await run.status()).error
 
     assert "arguments of run mail::" in simulate(app, scenario)
+
+
+async def test_a_wait_for_a_result_ends_at_its_timeout_and_the_run_goes_on():
+    app, _, order = shop()
+    async with app:
+        run = await order.submit(1)
+        with pytest.raises(TimeoutError, match="it goes on"):
+            await run.result(timeout="10ms")
+        await run.send("go")
+
+        assert await run.result(timeout=60) is None
