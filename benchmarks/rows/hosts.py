@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -13,7 +13,7 @@ import redis
 import redis.asyncio
 
 import cache
-from benchmarks import inputs, stores, work
+from benchmarks import inputs, round_trips, stores, work
 from benchmarks.row import COMMAND, PATIENCE, Case, Row, free_port, output, until
 from benchmarks.stores import RedisPy
 from benchmarks.trials import Calls
@@ -112,14 +112,25 @@ awaited = partial(
     peers={"redis.asyncio": partial(Replicated, is_async=True)},
 )
 
+
+def reading(value_bytes: int = 1) -> Callable[[Case], Calls]:
+    """Return the bound of a read with so many bytes for each unit of its size."""
+    return lambda case: round_trips.read(case, value_bytes * case.size)
+
+
+def writing(value_bytes: int = 1) -> Callable[[Case], Calls]:
+    """Like `reading`, for a write."""
+    return lambda case: round_trips.write(case, value_bytes * case.size)
+
+
 ROWS = [
-    client("`get`", work=work.get, **SMALL),
-    client("`set`", work=work.set_, **SMALL),
-    client("`incr`", work=work.incr, **BATCHES),
-    client("`get_many`", work=work.get_many, **BATCHES),
-    client("`set_many`", work=work.set_many, **BATCHES),
-    worker("`get`", work=work.get, **SMALL),
-    worker("`set`", work=work.set_, **SMALL),
+    client("`get`", work=work.get, bound=reading(), **SMALL),
+    client("`set`", work=work.set_, bound=writing(), **SMALL),
+    client("`incr`", work=work.incr, bound=writing(0), **BATCHES),
+    client("`get_many`", work=work.get_many, bound=reading(100), **BATCHES),
+    client("`set_many`", work=work.set_many, bound=writing(100), **BATCHES),
+    worker("`get`", work=work.get, bound=reading(), **SMALL),
+    worker("`set`", work=work.set_, bound=writing(), **SMALL),
     awaited("`get`, 64 at once", work=partial(work.get, kind=work.CONCURRENT), **SMALL),
     awaited("`set`, 64 at once", work=partial(work.set_, kind=work.CONCURRENT), **SMALL),
     three(
@@ -132,5 +143,5 @@ ROWS = [
         seconds_max=0.3,
         rounds=3,
     ),
-    client("`get` of a large value", work=work.get, **LARGE),
+    client("`get` of a large value", work=work.get, bound=reading(), **LARGE),
 ]
