@@ -26,9 +26,8 @@ PROOF_SECONDS: Final = 30.0
 IDLE_SECONDS: Final = 0.005
 """Seconds without use after which a line first looks whether its member has closed it."""
 
-READ_BYTES: Final = 64 << 10
-LARGE_READ_BYTES: Final = 512 << 10
-"""The buffers of a response's first read, which must be cheap to allocate, and of its later ones."""
+READ_BYTES: Final = 120 << 10
+"""The buffer of one read. From 128 KiB on, glibc would map new pages for each."""
 
 _Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
@@ -110,12 +109,10 @@ class Line:
 
     def receive(self) -> Reply:
         """Return the response to the last request, and skip those to earlier ones."""
-        size = READ_BYTES
         while True:
-            for kind, request_id, body in self._read(size):
+            for kind, request_id, body in self._read():
                 if request_id == self._request_id and kind == frames.REPLY:
                     return decode_reply(body)
-            size = LARGE_READ_BYTES
             if time.monotonic() >= self.deadline and not self._parser.held_bytes:
                 self._on_silence(self)  # A member without room for the request sends only pongs.
 
@@ -139,10 +136,10 @@ class Line:
             except TimeoutError as error:
                 self._wait(error)
 
-    def _read(self, size: int = READ_BYTES) -> list[frames.Frame]:
+    def _read(self) -> list[frames.Frame]:
         while True:
             try:
-                data = self.socket.recv(size)
+                data = self.socket.recv(READ_BYTES)
             except TimeoutError as error:
                 self._wait(error)
                 continue
