@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.maps import DistributedMap
@@ -15,6 +15,7 @@ from cache.errors import ClosedError, ConfigError
 if TYPE_CHECKING:
     from cache.backends.maps import Maps
     from cache.cluster.admission.gate import AdmissionGate
+    from cache.cluster.calls.member import MemberBackend
     from cache.cluster.inspection import Inspection
     from cache.cluster.monitoring.observer import Observer
     from cache.cluster.monitoring.reports import Monitoring
@@ -117,6 +118,7 @@ class Ports:
                 partial(DistributedMap, self._maps),
                 lambda: store.files.settings.limit,
                 is_replicated=True,
+                begin=cast("MemberBackend", self._maps.backend).begin,
             ),
             stats=self._inspection.stats,
             topics=Topics(self._maps.backend),

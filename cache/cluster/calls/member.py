@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Coroutine
 from contextlib import suppress
 from random import Random
 from typing import TypeVar
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from cache.cluster.calls.backend import ClusterBackend
 from cache.cluster.calls.lines import Lines, LoopLines
 from cache.cluster.calls.messages import FetchRoutes, Routes
+from cache.cluster.calls.operations import decode_result
 from cache.cluster.calls.serving import Server
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address
@@ -54,6 +56,8 @@ class MemberBackend(ClusterBackend):
         self._placement = placement
         self._rpc = rpc
         self._guard = guard
+        self._server = server
+        self._is_prompt = False
         self._lines = LoopLines(rpc, (rpc.address, server.handlers))
         self._reader = Reader(shelf.store, lambda: shelf.cells if shelf.is_whole else None)
         self._waiters = TopicWaiters()
@@ -101,6 +105,27 @@ class MemberBackend(ClusterBackend):
         """Return the connections of the member's loop."""
         self._check()
         return self._lines
+
+    def begin(self, steps: Coroutine[object, None, object]) -> object:
+        """Return `steps.send(None)`. In that step, an operation that needs no other member does not wait.
+
+        Otherwise each lets the loop turn. So whoever calls this has to bound their own work.
+        """
+        self._is_prompt = True
+        try:
+            return steps.send(None)
+        finally:
+            self._is_prompt = False
+
+    async def run(self, operation: Operation[R]) -> R:
+        """Run an operation once; see `Backend.run`."""
+        if self._is_prompt and not operation.is_wide:
+            self._check()
+            if (result := self._server.run_at_once(operation, self._caller)) is not None:
+                if self.near.latest:
+                    self.near.note_writes((operation,))
+                return decode_result(operation, result)
+        return await super().run(operation)
 
     def _check(self) -> None:
         self._guard.check()

@@ -159,13 +159,35 @@ class Server:
             if type(outcome) is not int:
                 room -= len(outcome) if type(outcome) is bytes else 4 * TEXT_MAX
             outcomes.append(AGAIN if room < 0 and outcomes and type(outcome) is bytes else outcome)
-        self._owner.flush()
-        if self._watches and self._store.files.signal_count != self._signal_count:
-            self._wake()
+        self._announce()
         if not response.waits:
             return Ran(response.outcomes)
         response.future = asyncio.get_running_loop().create_future()
         return response.future
+
+    def run_at_once(self, operation: Operation[Any], caller: int) -> bytes | None:
+        """Return the result of this member's own operation, or None if that needs a `Run`.
+
+        A partition without another holder confirms at once. Nothing is then repeated, or needs a number.
+        """
+        lead = self._owner.leads.get(partition_of(operation.at[2], self._shelf.count))
+        if lead is None or lead.links:
+            return None
+        self._presence.note(caller, b"")
+        now = self._owner.called_at = self._store.now()
+        try:
+            leads = self._admit(operation, now)
+            return None if leads is None else self._apply(operation, leads, caller, None, 0.0)
+        except UnavailableError:
+            return None
+        finally:
+            self._announce()
+
+    def _announce(self) -> None:
+        """Tell backups and waiters what has changed."""
+        self._owner.flush()
+        if self._watches and self._store.files.signal_count != self._signal_count:
+            self._wake()
 
     def _run(self, message: Run, attempt: Attempt, now: float, response: _Response) -> Outcome:
         number, age, body = attempt

@@ -93,14 +93,20 @@ def execute(
         if type(reply) is CoroutineType and command.name in ("exec", "mget"):
             return _begin(client, reply)
         return reply
-    part = (
-        _gather(client, command, words, following) if following or command.name != "set" else None
-    )
+    is_lone_set = command.name == "set" and not _may_share_slot(client, words, following)
+    part = None if is_lone_set else _gather(client, command, words, following)
     if command.name == "set" and (part is None or len(part.commands) == 1):
         return _begin(client, set_(client, words))
     return _begin(
         client, run_alone(client, command, words) if part is None else _run_batch(client, part)
     )
+
+
+def _may_share_slot(client: Client, words: list[bytes], following: Iterable[list[bytes]]) -> bool:
+    """Return whether the next command is worth a look. In a cluster, other keys need a hash tag for that."""
+    if (behind := next(iter(following), None)) is None:
+        return False
+    return not client.shared.keyspace.is_replicated or b"{" in words[1] or words[1] in behind
 
 
 def _gather(
@@ -148,12 +154,12 @@ async def _run_batch(client: Client, part: SlotCommands) -> Reply | Batch:
 
 
 def _begin(client: Client, steps: Waiting) -> Reply | Batch | Waiting:
-    """Run steps on rows until they wait. On one host few do, and a task would cost more than they."""
+    """Run steps on rows until they wait. Without backups few do, and a task would cost more than they."""
     keyspace = client.shared.keyspace
-    if keyspace.is_replicated or keyspace.is_backed(client.map):
+    if keyspace.is_backed(client.map):
         return steps  # A store's own code may need a task, as `asyncio.timeout` does.
     try:
-        awaited = steps.send(None)
+        awaited = keyspace.begin(steps)
     except StopIteration as end:
         return end.value  # type: ignore[no-any-return]
     return _go_on(steps, awaited)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
@@ -28,6 +28,7 @@ class Keyspace:
         map_of: returns a handle of a map.
         memory_bytes_max: returns the size at which entries are evicted.
         is_replicated: whether a transaction travels in one message, which limits its size.
+        begin: runs a coroutine until it waits, and returns what it has yielded.
     """
 
     def __init__(
@@ -37,12 +38,14 @@ class Keyspace:
         memory_bytes_max: Callable[[], int],
         *,
         is_replicated: bool,
+        begin: Callable[[Coroutine[object, None, object]], object] = lambda steps: steps.send(None),
     ) -> None:
         self.processors = maps.processors
         self._map_of = map_of
         self.backend = maps.backend
         self.memory_bytes_max = memory_bytes_max
         self.is_replicated = is_replicated
+        self.begin = begin
 
     def database(self, name: str) -> SharedMap[Any]:  # Any: in this class, values of all types
         """Return the map of a database."""

@@ -59,6 +59,44 @@ async def test_increments_through_all_members_are_each_counted_once(cluster: Tes
     assert await joined[0].map("resp:0").get("n") == 3000
 
 
+async def check_a_pipeline_across_slots(cluster: TestCluster) -> None:
+    keys, address = [b"k%d" % number for number in range(40)], address_of(cluster, 0)
+    async with RawClient(address) as client, RawClient(address) as waiter:
+        await waiter.send(encode(b"BLPOP", b"list", b"0"))
+        for key in keys:
+            await client.send(
+                encode(b"SET", key, b"1")
+                + encode(b"SET", b"last", key)
+                + encode(b"INCR", key)
+                + encode(b"LPUSH", b"last", b"x")
+                + encode(b"GET", key)
+            )
+        await client.send(encode(b"RPUSH", b"list", b"x"))
+        replies = [(await client.reply())[:10] for _ in range(5 * len(keys))]
+
+        assert [b"+OK\r\n", b"+OK\r\n", b":2\r\n", b"-WRONGTYPE", b"$1\r\n2\r\n"] * len(
+            keys
+        ) == replies
+        assert (await waiter.reply()).endswith(b"$1\r\nx\r\n")
+    assert keys[-1] == await cluster.member(0).map("resp:0").get("last")
+
+
+@cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
+async def test_a_lone_member_runs_a_pipeline_in_order(cluster: TestCluster) -> None:
+    await check_a_pipeline_across_slots(cluster)
+
+    await cluster.add_member()
+    await cluster.wait_for_convergence()
+    await cluster.remove_member(0)
+
+    assert b"k39" == await cluster.member(1).map("resp:0").get("last")
+
+
+@cluster_test("sockets", size=2, replica_count=1, resp_bind="127.0.0.1:0")
+async def test_a_pipeline_keeps_its_order_between_own_and_other_keys(cluster: TestCluster) -> None:
+    await check_a_pipeline_across_slots(cluster)
+
+
 @cluster_test("sockets", size=3, resp_bind="127.0.0.1:0")
 async def test_a_member_that_leaves_replies_to_the_commands_that_it_has_started(
     cluster: TestCluster,
