@@ -44,8 +44,9 @@ CHECKPOINT_PAGES: Final = 64
 """The size at which a write-ahead log is copied to its file. Small logs stay in the processor's cache."""
 
 LOG_PAGES_MAX: Final = 250
+LOG_BYTES_CUT: Final = 2 << 20
 LOG_BYTES_MAX: Final = 16 << 20
-"""The size to which a log is cut afterwards, and the size that shows a stopped reader."""
+"""The size to which a log is cut afterwards, that at which it is emptied, and that of a stopped reader."""
 
 FULL_BYTES: Final = 1 << 20
 """With less free space than this, an I/O error means a full disk."""
@@ -175,7 +176,7 @@ class Files:
             if due > STEP_BYTES_MAX or due > settings.limit >> 9:
                 header.written[number] = 0
                 self._eviction.after_writes(operation.at, due, self._monotonic() + settings.origin)
-                self._bound_log(shard)
+                self._bound_log(shard, due)
             if settings.has_bounds:
                 now = self._monotonic() + settings.origin
                 self._eviction.after_write_to(operation.at, written, now)
@@ -210,7 +211,7 @@ class Files:
         try:
             if locks:  # The ticks of a reader or a waiter would hide a stopped writer.
                 self._require_current(shard)  # The files of large values may be being copied.
-                rows.large.released.clear()
+                rows.large.begin()
                 shard.connection.set_progress_handler(shard.tick, TICK_STEPS)
             result = operation.apply(rows, self._monotonic() + self.settings.origin)
             if check is not None and operation.writes:
@@ -381,15 +382,17 @@ class Files:
         shard.stuck["full"] = True, 0.0
         return False
 
-    def _bound_log(self, shard: _Shard) -> None:
-        """Keep a stopped reader from letting the write-ahead log grow without end."""
+    def _bound_log(self, shard: _Shard, changed: int) -> None:
+        """Give back the space of a large change, and keep a stopped reader from growing the log."""
         with shard.lock, suppress(apsw.Error):
-            if shard.file is None or shard.rows is None or shard.file.log_bytes() < LOG_BYTES_MAX:
+            if shard.file is None or shard.rows is None:
+                return
+            if max(changed, shard.file.log_bytes()) < LOG_BYTES_CUT:
                 return
             _, _, copied = shard.rows.run("pragma wal_checkpoint(truncate)").fetchall()[0]
             if copied == 0 and shard.file.log_bytes() == 0:
                 shard.stuck.pop("log", None)
-            elif self._has_lasted(shard, "log", copied):
+            elif shard.file.log_bytes() >= LOG_BYTES_MAX and self._has_lasted(shard, "log", copied):
                 self._retire(shard, "a stopped process is reading it")
 
     def close(self) -> None:

@@ -44,8 +44,15 @@ class LargeValues:
         self._run = run
         self._folder = database and os.path.join(os.path.dirname(database), LARGE)  # noqa: PTH118, PTH120
         self._missed = b""
-        self.released: set[int] = set()
-        """The files that the running transaction has made spare. Their rows come back after a rollback."""
+        self._released: set[int] = set()
+        """The spare files to which a committed row still refers. It comes back after a rollback."""
+        self._written: set[int] = set()
+        """The files of the running transaction. It may write them again."""
+
+    def begin(self) -> None:
+        """Note that a transaction has taken the lock."""
+        self._released.clear()
+        self._written.clear()
 
     def write(self, value: bytes, seed: int) -> tuple[bytes, int | None]:
         """Return what an entry holds for a value, and the bytes that it takes outside the entry."""
@@ -74,13 +81,14 @@ class LargeValues:
         query = (
             "select number from spare_files where 2 * size >= ?1 order by abs(size - ?1) limit ?2"
         )
-        spare = self._run(query, (size, len(self.released) + 1)).fetchall()
-        number: int | None = next((one for (one,) in spare if one not in self.released), None)
+        spare = self._run(query, (size, len(self._released) + 1)).fetchall()
+        number: int | None = next((one for (one,) in spare if one not in self._released), None)
         if number is None:
             number = self._run(
                 "insert into spare_files default values"
             ).connection.last_insert_rowid()
         self._run("delete from spare_files where number = ?", (number,))
+        self._written.add(number)
         return number
 
     def read(self, held: bytes) -> bytes:
@@ -111,7 +119,8 @@ class LargeValues:
         if held[:1] != REFERS or not self._folder:
             return 0
         _, number, size, _, _ = REFERENCE.unpack(held)
-        self.released.add(number)
+        if number not in self._written:
+            self._released.add(number)
         self._run("insert into spare_files values (?, ?)", (number, size))
         return int(size)
 
@@ -131,7 +140,7 @@ class LargeValues:
         query = f"select number from ({sums}) where bytes > ? order by bytes desc limit ?"  # noqa: S608
         beyond = self._run(query, (room, limit)).fetchall() if self._folder else ()
         for (number,) in beyond:
-            if number not in self.released:
+            if number not in self._released:
                 with suppress(FileNotFoundError):
                     os.unlink(f"{self._folder}/{number}")  # noqa: PTH108
                 self._run("delete from spare_files where number = ?", (number,))

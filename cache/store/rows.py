@@ -521,8 +521,9 @@ class Rows:
             reads[entry.id >> PROBE_BITS & READ_MASK] = 0
             if entry.terms:
                 self._drop_terms(of, entry.id, decode(entry.terms))
-            if entry.value[:1] == COLLECTION:
+            if head := head_of(entry.value):
                 self.items.clear(entry.id)
+                self.written += head.bytes
             elif entry.value:
                 self.written += self.large.release(entry.value)
             is_live = entry.deadline > now and kind != "expired"

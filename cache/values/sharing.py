@@ -97,15 +97,17 @@ class _Recipe:
     Each `add` returns the number of a part, or None for an object that all copies share.
     """
 
-    __slots__ = ("_blanks", "_links", "_numbers", "_slots", "_steps")
+    __slots__ = ("_blanks", "_links", "_numbers", "_shared", "_slots", "_steps")
 
     def __init__(self) -> None:
         self._blanks: list[Copier] = []
-        self._numbers: dict[int, int] = {}
+        self._numbers: dict[int, int | None] = {}
         """The parts by the `id` of their original, so that a copy has the same aliases and cycles.
 
-        A shared object in a slot is a part, too. It has the negative `id`.
+        A shared object in a slot is a part, too. It has the negative `id`. A shared tuple has None.
         """
+        self._shared: list[object] = []
+        """Keeps those tuples alive, so that no other object gets their `id`."""
         self._links: list[tuple[int, Any, int]] = []
         """Items of plain lists and dicts: the container, the place and the item."""
         self._slots: list[tuple[Callable[[Any, Any], None], int, int]] = []
@@ -131,8 +133,8 @@ class _Recipe:
     def add(self, value: Any) -> int | None:
         kind: Any = type(value)
         numbers = self._numbers
-        if (number := numbers.get(id(value))) is not None:
-            return number
+        if id(value) in numbers:
+            return numbers[id(value)]
         if kind is not dict and kind is not list:
             check_reusable(value)
             return _adder(kind)(self, value)
@@ -167,6 +169,8 @@ class _Recipe:
     def add_tuple(self, value: Any) -> int | None:
         parts = [None if type(item) in IMMUTABLE else self.add(item) for item in value]
         if parts.count(None) == len(parts):
+            self._numbers[id(value)] = None
+            self._shared.append(value)
             return None
         items = self._part([*value].copy)
         self._connect(list.__setitem__, items, enumerate(value))

@@ -83,6 +83,30 @@ def test_a_transaction_that_fails_leaves_the_value_that_it_had_removed(shop, fol
     assert 2 == len(list(folder.rglob("large/*")))
 
 
+class Rewrite(Operation, frozen=True):
+    def apply(self, rows, now):
+        for number in range(50):
+            rows.put(self.at, encode_value(PAGE + bytes([number])), now + 600, (), now)
+        raise ValueError("too late")
+
+
+def test_a_transaction_writes_over_only_its_own_files(shop, folder):
+    shop.set(0, PAGE)
+
+    with pytest.raises(ValueError, match="too late"):
+        shop.cache._backend.store.run(Rewrite(locate("shop", encode_key(0))))
+
+    assert (PAGE, 2) == (shop.get(0), len(list(folder.rglob("large/*"))))
+
+
+def test_large_items_leave_no_large_logs(shop, folder):
+    for number in range(32):
+        shop.hash(number).set("page", PAGE * 50)
+        shop.delete(number)
+
+    assert sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()) < 32 << 20
+
+
 class FillAndFail(Operation, frozen=True):
     def apply(self, rows, now):
         for number in range(20):

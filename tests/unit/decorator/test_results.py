@@ -411,3 +411,14 @@ def test_the_unset_fields_of_a_stored_model_stay_unset(given) -> None:
     for result in (offer(), offer()):
         assert result.model_dump() == made.model_dump()
         assert result.model_dump(exclude_unset=True, exclude={"token"}) == {"id": 1, **given}
+
+
+def test_a_shared_tuple_is_examined_once() -> None:
+    """Otherwise these 60 tuples would take 2**60 steps."""
+    nested = (1,)
+    for _ in range(60):
+        nested = (nested, nested)
+
+    result = SyncCache("local://").cached(key="nested", ttl=60)(lambda: [nested])
+
+    assert result()[0] is result()[0] is nested
