@@ -60,7 +60,7 @@ async def test_a_change_of_peers_restarts_no_counter_unnoticed(folder: Path, gro
             await node.consistent.counter("c").add(1)
         named = Path(str(raised.value).partition(" remove ")[2].split()[0])
         for path in named.parent.glob(named.name):
-            path.unlink()
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
 
         assert 1 == await node.consistent.counter("c").add(1)
 
