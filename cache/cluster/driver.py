@@ -79,6 +79,7 @@ class Driver(Generic[EventT, OutputT]):
         self._catching_up = 0
         """Rounds that may still be spent on reading after a stall."""
         self._received = False
+        self._is_held = self._has_withheld = False
         self.dropped_count = 0
         """Events dropped because the inbox was full."""
 
@@ -109,6 +110,16 @@ class Driver(Generic[EventT, OutputT]):
         self._woken = True
         self._run()
 
+    def hold(self) -> None:
+        """Take no outputs until `release`, so that the machine can merge those of the events meanwhile."""
+        self._is_held = True
+
+    def release(self) -> None:
+        """End `hold`."""
+        self._is_held = False
+        if self._has_withheld:
+            self.wake()
+
     def close(self) -> None:
         """Stop; nothing is performed afterwards."""
         self._closed = True
@@ -126,7 +137,8 @@ class Driver(Generic[EventT, OutputT]):
                 self._machine.handle(self._inbox.popleft(), now)
             if self._catching_up == 0:
                 self._machine.tick(now)
-            outputs = deque(self._machine.take_outputs())
+            self._has_withheld = self._is_held
+            outputs = deque(() if self._is_held else self._machine.take_outputs())
             while outputs and not self.closed:  # An output may close this driver.
                 self._perform(outputs.popleft())
         except (SystemExit, KeyboardInterrupt):

@@ -8,8 +8,9 @@ A shell that cannot perform an output stops the replica. It may skip only `MakeS
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import Enum
+
+import msgspec
 
 from cache.cluster.raft.messages import AnyMessage, Kind, LogEntry, ReplicaId, Snapshot
 
@@ -43,15 +44,13 @@ class Reason(Enum):
 # -- events --------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Received:
+class Received(msgspec.Struct, frozen=True):
     """A message arrived from another replica."""
 
     message: AnyMessage
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Propose:
+class Propose(msgspec.Struct, frozen=True, kw_only=True):
     """Append a command to the log. Leader only."""
 
     request: int
@@ -63,8 +62,7 @@ class Propose:
     finished_through: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReadIndex:
+class ReadIndex(msgspec.Struct, frozen=True, kw_only=True):
     """Request a `ReadReady` once every write acknowledged before this event is applied. Leader only."""
 
     request: int
@@ -73,15 +71,13 @@ class ReadIndex:
     clock is off by more than `clock_drift_max`; otherwise clocks play no part."""
 
 
-@dataclass(frozen=True, slots=True)
-class Cancel:
+class Cancel(msgspec.Struct, frozen=True):
     """The caller stopped waiting for this request, which may still take effect."""
 
     request: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ChangeMembers:
+class ChangeMembers(msgspec.Struct, frozen=True, kw_only=True):
     """Change the configuration, through a joint one if the voters change. Leader only.
 
     A new voter must be an up-to-date learner (dissertation §4.2.1).
@@ -92,15 +88,13 @@ class ChangeMembers:
     learners: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Transfer:
+class Transfer(msgspec.Struct, frozen=True):
     """Transfer leadership to `target`, or to the most up-to-date voter. Only a leader acts on it."""
 
     target: ReplicaId | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotMade:
+class SnapshotMade(msgspec.Struct, frozen=True):
     """The shell's response to `MakeSnapshot`."""
 
     index: int
@@ -113,8 +107,7 @@ Event = Received | Propose | ReadIndex | Cancel | ChangeMembers | Transfer | Sna
 # -- outputs -------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class HardState:
+class HardState(msgspec.Struct, frozen=True):
     """The term and vote of a replica, stored as one record (hashicorp/raft#661)."""
 
     term: int = 0
@@ -122,8 +115,7 @@ class HardState:
     """The candidate that got the vote in `term`, or ""."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Persist:
+class Persist(msgspec.Struct, frozen=True, kw_only=True):
     """Store these changes durably and *atomically*, in the order of the fields."""
 
     hard_state: HardState | None = None
@@ -137,39 +129,34 @@ class Persist:
     """Write these entries, replacing any with the same indexes."""
 
 
-@dataclass(frozen=True, slots=True)
-class Send:
+class Send(msgspec.Struct, frozen=True):
     """Send a message, best effort. Loss, duplication and reordering are harmless."""
 
     to: ReplicaId
     message: AnyMessage
 
 
-@dataclass(frozen=True, slots=True)
-class Restore:
+class Restore(msgspec.Struct, frozen=True):
     """Replace the applied state by this snapshot."""
 
     snapshot: Snapshot
 
 
-@dataclass(frozen=True, slots=True)
-class Apply:
+class Apply(msgspec.Struct, frozen=True):
     """Apply these committed entries in order. A machine instance emits each index once."""
 
     entries: tuple[LogEntry, ...]
-    requests: Mapping[int, int] = field(default_factory=dict)
+    requests: Mapping[int, int] = msgspec.field(default_factory=dict)
     """This replica's requests by index. The shell resolves each with the result of its entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReadReady:
+class ReadReady(msgspec.Struct, frozen=True):
     """Serve the read from the state as applied now."""
 
     request: int
 
 
-@dataclass(frozen=True, slots=True)
-class Failed:
+class Failed(msgspec.Struct, frozen=True):
     """The request ended without a result."""
 
     request: int
@@ -178,8 +165,7 @@ class Failed:
     """The current leader, if it is known."""
 
 
-@dataclass(frozen=True, slots=True)
-class MakeSnapshot:
+class MakeSnapshot(msgspec.Struct, frozen=True):
     """Save the state as applied now, up to `index`, and respond with `SnapshotMade`, at any later time.
 
     A shell that is still making an earlier snapshot may ignore this output.
@@ -188,8 +174,7 @@ class MakeSnapshot:
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class RoleChanged:
+class RoleChanged(msgspec.Struct, frozen=True):
     """Reports a change of this replica's role, term, leader or right to vote."""
 
     role: Role
@@ -202,11 +187,10 @@ class RoleChanged:
 Output = Persist | Send | Restore | Apply | ReadReady | Failed | MakeSnapshot | RoleChanged
 
 
-@dataclass(frozen=True, slots=True)
-class Persisted:
+class Persisted(msgspec.Struct, frozen=True):
     """The stored state from which a replica starts. The default is a replica that has yet to join."""
 
-    hard_state: HardState = field(default_factory=HardState)
-    snapshot: Snapshot = field(default_factory=Snapshot)
+    hard_state: HardState = msgspec.field(default_factory=HardState)
+    snapshot: Snapshot = msgspec.field(default_factory=Snapshot)
     entries: tuple[LogEntry, ...] = ()
     """Consecutive entries. The first index is at most one above the snapshot's."""

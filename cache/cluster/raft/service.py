@@ -287,6 +287,7 @@ class ReplicaRunner:
                 self._abandon_snapshot()
             if self._storage is not None:
                 self._writing = True
+                self._driver.hold()  # All entries that arrive during this write share the next one.
                 writing = self._write(self._storage, output)
                 self._write_task = self._scope.spawn(writing, name=f"raft.write.{self.group}")
                 return
@@ -299,6 +300,7 @@ class ReplicaRunner:
             return
         try:
             self._writing = False
+            self._driver.release()
             self._perform_all()
         except (SystemExit, KeyboardInterrupt):
             self._halt_on_exit()

@@ -80,8 +80,7 @@ class Effect(Enum):
     """Not applied: no further session can be opened."""
 
 
-@dataclass(frozen=True, slots=True)
-class Applied:
+class Applied(msgspec.Struct, frozen=True):
     """The outcome and response of an applied entry."""
 
     effect: Effect

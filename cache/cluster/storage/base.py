@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Protocol
+
+import msgspec
 
 FORMAT: Final = 1
 """Version of the record layout. A store with a later version is rejected."""
@@ -30,16 +31,14 @@ READ_BYTES_MAX: Final = 8 * 1024 * 1024
 """Default limit of the bytes that one call of `entries` returns."""
 
 
-@dataclass(frozen=True, slots=True)
-class Identity:
+class Identity(msgspec.Struct, frozen=True):
     """The cluster and node that a store belongs to."""
 
     cluster: str
     node: str
 
 
-@dataclass(frozen=True, slots=True)
-class HardState:
+class HardState(msgspec.Struct, frozen=True):
     """The term and vote, which a replica must store before it replies."""
 
     term: int = 0
@@ -47,8 +46,7 @@ class HardState:
     """The candidate that got the vote in `term`; empty if there is none."""
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(msgspec.Struct, frozen=True):
     """One entry of a log."""
 
     index: int
@@ -57,8 +55,7 @@ class Entry:
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Snapshot:
+class Snapshot(msgspec.Struct, frozen=True):
     """A finished snapshot: the state after the entry of that index and term."""
 
     index: int
@@ -68,8 +65,7 @@ class Snapshot:
     """Small metadata, such as the voters at `index`."""
 
 
-@dataclass(frozen=True, slots=True)
-class GroupState:
+class GroupState(msgspec.Struct, frozen=True):
     """The stored state of a group, without its entries and chunks."""
 
     hard_state: HardState = HardState()
@@ -82,24 +78,21 @@ class GroupState:
     snapshot: Snapshot | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class SetHardState:
+class SetHardState(msgspec.Struct, frozen=True):
     """Store term and vote."""
 
     group: str
     state: HardState
 
 
-@dataclass(frozen=True, slots=True)
-class Append:
+class Append(msgspec.Struct, frozen=True):
     """Append entries. The first must directly follow the log's last entry."""
 
     group: str
     entries: Sequence[Entry]
 
 
-@dataclass(frozen=True, slots=True)
-class Truncate:
+class Truncate(msgspec.Struct, frozen=True):
     """Remove the entries from `first_index` on; `last_term` is the term of the entry before it."""
 
     group: str
@@ -107,8 +100,7 @@ class Truncate:
     last_term: int
 
 
-@dataclass(frozen=True, slots=True)
-class Compact:
+class Compact(msgspec.Struct, frozen=True):
     """Remove the entries up to `index`, which has `term`. An index past the end restarts the log there."""
 
     group: str
@@ -116,8 +108,7 @@ class Compact:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotChunk:
+class SnapshotChunk(msgspec.Struct, frozen=True):
     """Store a part of an unfinished snapshot. Numbers count from 0, and chunk 0 restarts the snapshot."""
 
     group: str
@@ -127,23 +118,20 @@ class SnapshotChunk:
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class FinishSnapshot:
+class FinishSnapshot(msgspec.Struct, frozen=True):
     """Replace the group's snapshot with one whose chunks are all stored. The log is unchanged."""
 
     group: str
     snapshot: Snapshot
 
 
-@dataclass(frozen=True, slots=True)
-class Forget:
+class Forget(msgspec.Struct, frozen=True):
     """Remove all records of a group, for example before its replica is fetched again."""
 
     group: str
 
 
-@dataclass(frozen=True, slots=True)
-class Put:
+class Put(msgspec.Struct, frozen=True):
     """Store a value."""
 
     namespace: str
@@ -151,8 +139,7 @@ class Put:
     value: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Delete:
+class Delete(msgspec.Struct, frozen=True):
     """Remove a value; nothing happens if there is none."""
 
     namespace: str

@@ -18,10 +18,11 @@ detects a flipped bit, and also an intact record at the wrong position.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
 from cache.cluster.storage.base import (
@@ -52,16 +53,14 @@ GROUPS: Final = (b"g", b"h")
 """The range of positions that holds the states of groups."""
 
 
-@dataclass(frozen=True, slots=True)
-class Record:
+class Record(msgspec.Struct, frozen=True):
     """Store `sealed` at `position`, replacing any record there."""
 
     position: bytes
     sealed: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Cut:
+class Cut(msgspec.Struct, frozen=True):
     """Remove every record from `first` up to, not including, `end`."""
 
     first: bytes

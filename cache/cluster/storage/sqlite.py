@@ -25,13 +25,14 @@ import contextlib
 import errno
 import os
 import threading
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
 import apsw
+import msgspec
 
 from cache.cluster.storage import records
 from cache.cluster.storage.base import FORMAT, PENDING_BYTES_MAX, Identity
@@ -65,19 +66,22 @@ REMEDY: Final = (
     "give this member an empty data_dir, and the other voters, if any, send it their logs"
 )
 
+ROWS_MAX: Final = 64
+"""Records in one statement. Each count is a prepared statement, of which the connection keeps 100."""
+
+Statement = tuple[str, list[bytes]]
+
 SCHEMA: Final = (
     "CREATE TABLE records (position BLOB PRIMARY KEY, sealed BLOB NOT NULL) WITHOUT ROWID, STRICT"
 )
 
 
-@dataclass(frozen=True, slots=True)
-class _Commit:
+class _Commit(msgspec.Struct, frozen=True):
     changes: Sequence[Change]
     future: asyncio.Future[None]
 
 
-@dataclass(frozen=True, slots=True)
-class _Job:
+class _Job(msgspec.Struct, frozen=True):
     run: Callable[[Reader], Any]  # Any: the future's result
     future: asyncio.Future[Any]
 
@@ -117,9 +121,8 @@ class SqliteStorage(RecordedStorage):
         self._thread: threading.Thread | None = None
         self._ended: asyncio.Future[None] | None = None
         self._forked = False
-        self._waiting: list[_Commit | _Job] = []
-        self._closing = False
-        self._changed = threading.Condition()  # guards _waiting and _closing, and wakes the thread
+        self._waiting: SimpleQueue[_Commit | _Job | None] = SimpleQueue()
+        """The thread's work. None ends it."""
 
     # -- lifecycle -------------------------------------------------------------------------------
 
@@ -134,7 +137,7 @@ class SqliteStorage(RecordedStorage):
             self._take_lock()
         except OSError as error:
             raise StorageError(f"{self.directory}: {error}") from error
-        self._closing, self._waiting = False, []
+        self._waiting = SimpleQueue()
         self._ended = loop.create_future()
         opened: asyncio.Future[None] = loop.create_future()
         thread = threading.Thread(
@@ -168,9 +171,7 @@ class SqliteStorage(RecordedStorage):
 
     async def _end(self) -> None:
         if self._thread is not None:
-            with self._changed:
-                self._closing = True
-                self._changed.notify()
+            self._waiting.put(None)
             assert self._ended is not None, "made with the thread"
             await shielded(self._ended)
             self._thread = None
@@ -191,18 +192,13 @@ class SqliteStorage(RecordedStorage):
 
     def _submit(self, changes: Sequence[Change]) -> asyncio.Future[None]:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._hand_over(_Commit(changes, future))
+        self._waiting.put(_Commit(changes, future))
         return future
 
     async def _read(self, job: Callable[[Reader], T]) -> T:
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._hand_over(_Job(job, future))
+        self._waiting.put(_Job(job, future))
         return await future
-
-    def _hand_over(self, work: _Commit | _Job) -> None:
-        with self._changed:
-            self._waiting.append(work)
-            self._changed.notify()
 
     def _done(self, results: Sequence[tuple[asyncio.Future[Any], Any]]) -> None:  # Any: results
         for future, result in results:
@@ -234,18 +230,14 @@ class SqliteStorage(RecordedStorage):
             return
         on_loop(self._done, [(opened, None)])
         failure: Exception | None = None
-        while works := self._take():
-            failure = self._work(connection, works, failure, on_loop)
+        taken: list[_Commit | _Job | None] = []
+        while None not in taken:
+            taken = [self._waiting.get()]
+            taken += [self._waiting.get() for _ in range(self._waiting.qsize())]
+            failure = self._work(connection, list(filter(None, taken)), failure, on_loop)
         with contextlib.suppress(apsw.Error):
             connection.close()
         on_loop(self._done, [(ended, None)])
-
-    def _take(self) -> list[_Commit | _Job]:
-        with self._changed:
-            while not self._waiting and not self._closing:
-                self._changed.wait()
-            works, self._waiting = self._waiting, []
-            return works
 
     def _work(
         self,
@@ -281,26 +273,28 @@ class SqliteStorage(RecordedStorage):
         return failure
 
     def _transact(self, connection: apsw.Connection, group: Sequence[_Commit | _Job]) -> None:
-        connection.execute("BEGIN IMMEDIATE")
+        changes = [change for one in group if isinstance(one, _Commit) for change in one.changes]
         try:
-            for commit in group:
-                assert isinstance(commit, _Commit), "only commits are grouped"
-                for change in commit.changes:
-                    _apply(connection, change)
-            self._end_transaction(connection, self._count + 1)
+            self._write(connection, changes, self._count + 1)
         except apsw.Error:
             with contextlib.suppress(apsw.Error):  # SQLite may have rolled back by itself.
                 connection.execute("ROLLBACK")
             raise
         self.transaction_count += 1
 
-    def _end_transaction(self, connection: apsw.Connection, count: int) -> None:
-        """Commit the transaction as number `count`, then write that number to the mark."""
-        _apply(connection, records.seal_count(count))
-        connection.execute("COMMIT")
+    def _write(self, connection: apsw.Connection, changes: Sequence[Change], count: int) -> None:
+        """Commit `changes` as the transaction number `count`, then write that number to the mark."""
+        mark = records.seal_count(count)
+        statements = list(_statements([*changes, mark]))
+        if len(statements) > 1 and not connection.in_transaction:
+            connection.execute("BEGIN IMMEDIATE")
+        for statement in statements:
+            connection.execute(*statement)
+        if connection.in_transaction:
+            connection.execute("COMMIT")
         self._count = count
         assert self._mark_descriptor is not None, "opened with the database"
-        os.pwrite(self._mark_descriptor, records.seal_count(count).sealed, 0)
+        os.pwrite(self._mark_descriptor, mark.sealed, 0)
         sync_data(self._mark_descriptor)
 
     def _compare_with_mark(self, connection: apsw.Connection) -> None:
@@ -322,9 +316,8 @@ class SqliteStorage(RecordedStorage):
         if marked == self._count:
             sync_data(self._mark_descriptor)
             return
-        connection.execute("BEGIN IMMEDIATE")
         if marked < self._count:
-            self._end_transaction(connection, self._count + 1)  # This syncs the whole log.
+            self._write(connection, [], self._count + 1)  # This syncs the whole log.
             return
         logger.error(
             "storage.transactions_missing folder=%s count=%d: they were synced, and damage to the disk has "
@@ -333,11 +326,12 @@ class SqliteStorage(RecordedStorage):
             marked - self._count,
         )
         query = "UPDATE records SET sealed = x'' WHERE position >= ? AND position < ?"
+        connection.execute("BEGIN IMMEDIATE")
         connection.execute(query, records.GROUPS)
         if not connection.changes():  # No record is left to mark.
             text = f"{self.directory}: damage to the disk has removed every log"
             raise CorruptStorageError(f"{text}; {REMEDY}", DATABASE)
-        self._end_transaction(connection, marked)
+        self._write(connection, [], marked)
 
     def _connect(self) -> apsw.Connection:
         """Open or create the database. Reject one of another application, cluster or node."""
@@ -376,7 +370,7 @@ class SqliteStorage(RecordedStorage):
         connection.execute(SCHEMA)
         connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
         connection.execute(f"PRAGMA user_version = {FORMAT}")
-        _apply(connection, records.seal_identity(self.identity))
+        connection.execute(*_insert([records.seal_identity(self.identity)]))
         connection.execute("COMMIT")
         for folder in (self.directory, *self.directory.parents):  # Each of them may be new.
             if folder.is_mount():
@@ -440,13 +434,25 @@ def _check_owners(directory: Path) -> None:
         raise StorageMismatchError(str(error)) from error
 
 
-def _apply(connection: apsw.Connection, change: Change) -> None:
-    match change:
-        case Record(position, sealed):
-            connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (position, sealed))
-        case Cut(first, end):
+def _statements(changes: Sequence[Change]) -> Iterator[Statement]:
+    """Yield few statements for `changes`, because each one has to win the GIL back from the loop."""
+    rows: list[Record] = []
+    for change in changes:
+        if rows and (isinstance(change, Cut) or len(rows) == ROWS_MAX):
+            yield _insert(rows)
+            rows = []
+        if isinstance(change, Cut):
             query = "DELETE FROM records WHERE position >= ? AND position < ?"
-            connection.execute(query, (first, end))
+            yield query, [change.first, change.end]
+        else:
+            rows.append(change)
+    if rows:
+        yield _insert(rows)
+
+
+def _insert(rows: Sequence[Record]) -> Statement:
+    query = "INSERT OR REPLACE INTO records VALUES (?, ?)" + ", (?, ?)" * (len(rows) - 1)
+    return query, [value for row in rows for value in (row.position, row.sealed)]
 
 
 def _translated(error: Exception, directory: Path) -> Exception:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 from typing import TypeVar
 
 import pytest
+from msgspec.structs import replace
 
 from cache.cluster.config.limits import MIB
 from cache.cluster.config.raft import RaftConfig

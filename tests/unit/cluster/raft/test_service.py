@@ -32,6 +32,7 @@ from cache.runtime.clock import Clock
 from cache.runtime.scope import Scope
 from cache.testing.sim import World, run_simulation
 from tests.support.simulations.raft.parts import Disk, Registers
+from tests.unit.durable.worlds import wait
 
 NAMES = ("a", "b", "c")
 GROUP = GroupId("g")
@@ -164,6 +165,25 @@ def test_a_command_is_answered_when_it_is_applied() -> None:
         second = await leader.propose(b"x=2", timeout=1.0)
         assert (Effect.APPLIED, b"") == (first.effect, first.response)
         assert (Effect.APPLIED, b"1") == (second.effect, second.response)
+
+    play(scene)
+
+
+def test_commands_that_arrive_during_a_write_share_the_next() -> None:
+    """Otherwise a replica would commit one command for each flush."""
+
+    async def scene(trio: Trio) -> None:
+        leader = await trio.leader()
+        await leader.propose(b"x=0", timeout=1.0)
+        disk = trio.disks[leader.status().replica]
+
+        async def propose(delay: float) -> None:
+            await wait(delay)
+            await leader.propose(b"x=1", timeout=1.0)
+
+        with patch.object(disk, "write", wraps=disk.write) as write:
+            await asyncio.gather(*map(propose, (0.0, 0.001, 0.002)))
+        assert [1, 2] == [len(call.args[0].entries) for call in write.call_args_list[:2]]
 
     play(scene)
 
