@@ -49,6 +49,15 @@ def _majority(voters: tuple[str, ...], value_of: Callable[[str], float]) -> floa
     return values[len(voters) // 2]
 
 
+def quorum(members: Members, rank_of: Callable[[str], tuple[float, float]]) -> set[str]:
+    """Return a majority of each half: the voters with the lowest ranks, and those that tie with them."""
+    chosen: set[str] = set()
+    for half in halves(members):
+        highest = sorted(map(rank_of, half))[len(half) // 2]
+        chosen.update(voter for voter in half if rank_of(voter) <= highest)
+    return chosen
+
+
 def count(members: Members, votes: Mapping[ReplicaId, bool]) -> VoteResult:
     """Return the result of an election with `votes`. Only those of voters count."""
     granted = agreed(members, lambda voter: votes.get(ReplicaId(voter)) is True)

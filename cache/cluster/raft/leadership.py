@@ -8,12 +8,13 @@ Source: Ongaro & Ousterhout 2014, §5.3, §5.4.2, §6, §8; dissertation §3.10,
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 import msgspec
 
-from cache.cluster.raft.changes import agreed, everyone, is_voter, joint, settled
+from cache.cluster.raft.changes import agreed, everyone, is_voter, joint, quorum, settled
 from cache.cluster.raft.messages import (
     Append,
     AppendReply,
@@ -274,13 +275,19 @@ class Leadership:
             self.transfer_to = None
         self._continue_transfer()
         self._drop_removed_followers()
-        self._begin_round()
+        self._begin_round(self._followers)
 
-    def _begin_round(self) -> None:
+    def _begin_round(self, asked: Container[str]) -> None:
         round_, time = self.reads.begin_round(self._now), self._time_at(self._now)
         for replica, progress in self._followers.items():
-            commit = min(progress.match, self._log.commit)
-            self._replica.send(ReplicaId(replica), Heartbeat(*self._head, commit, round_, time))
+            if replica in asked:
+                commit = min(progress.match, self._log.commit)
+                self._replica.send(ReplicaId(replica), Heartbeat(*self._head, commit, round_, time))
+
+    def _promptness(self, replica: str) -> tuple[float, float]:
+        """Rank a voter by the latest round that it has confirmed, and then by how early."""
+        progress = self._followers.get(replica)
+        return (-math.inf, 0.0) if progress is None else (-progress.round, progress.round_at)
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -288,7 +295,8 @@ class Leadership:
         """Create the messages that are due."""
         self._now = now
         if self.reads.round_wanted:
-            self._begin_round()  # Not `heartbeat`, because reads must not postpone its timer.
+            # A bare majority confirms reads. If one of it is silent, the next `heartbeat` asks all.
+            self._begin_round(quorum(self._replica.members, self._promptness))
         self._made.clear()
         for replica, progress in self._followers.items():
             self._send_entries(ReplicaId(replica), progress)

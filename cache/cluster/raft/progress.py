@@ -41,6 +41,8 @@ class Progress:
     """The follower's log is durable and matches the leader's up to this index."""
     round: int = 0
     """The latest heartbeat round that the follower replied to."""
+    round_at: float = 0.0
+    """Time of that reply."""
     commit_sent: int = 0
     state: State = State.PROBE
     waiting: bool = False
@@ -122,7 +124,8 @@ class Progress:
 
     def on_heartbeat_reply(self, round_: int, now: float, timeout: float) -> None:
         """Record a heartbeat reply, and schedule a resend of data that seems lost."""
-        self.round = max(self.round, round_)
+        if round_ > self.round:
+            self.round, self.round_at = round_, now
         late = now - self.acked_at >= timeout
         if self.state is State.PROBE:
             self.waiting = False
