@@ -266,7 +266,8 @@ class LoopLines:
         except CacheError as error:
             bundle.settle(error)
             return
-        self._rpc.flush(address)
+        if type(bundle.request) in (Read, Run):  # Others are no bundles, and may share a write.
+            self._rpc.flush(address)
         call.add_done_callback(partial(self._on_done, address, bundle))
         if self._on_silence is not None:
             self._waiting[address] = self._waiting.get(address, 0) + 1

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
 
+from cache.cluster.ids import Address
 from cache.cluster.raft.calls import Outcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
@@ -116,6 +117,12 @@ class DirectRoute:
         """See `Route`."""
         return self._group.witness.known
 
+    @property
+    def address(self) -> Address | None:
+        """The address of the known leader's member, if that is live."""
+        leader = self._group.leader
+        return None if leader is None else self._host.directory.address_of(leader)
+
     def on_given_up(self, hook: Callable[[], object]) -> None:
         """See `Route`."""
         self._group.on_given_up = hook
@@ -166,8 +173,7 @@ class DirectRoute:
             if isinstance(request, CallDatabase):
                 return await group.call_database(request)
             return await group.query(request)
-        address = self._host.directory.address_of(leader)
-        if address is None:
+        if (address := self.address) is None:
             raise NoQuorumError(f"the leader {leader} is not a live member")
         sent = self._rpc.call(address, request, timeout=timeout)
         with group.awaiting(leader, sent):

@@ -47,11 +47,13 @@ class GroupRelay:
 
     async def _on_locate(self, message: LocateGroup, _: Peer) -> GroupLocated:
         witness, route = self._host.group(message.group).witness, self._routes[message.group]
-        if message.hold and message.uuid not in witness.given_up:
+        is_news = message.uuid in witness.given_up or route.address not in (None, message.leader)
+        if message.hold and not is_news:
             await route.await_leader(message.hold)
         has_leader = await route.find(message.timeout)
         is_given_up = message.uuid in witness.given_up
-        return GroupLocated(route.uuid, is_given_up, has_leader, route.explain_outage())
+        leader = route.address or ""
+        return GroupLocated(route.uuid, is_given_up, has_leader, leader, route.explain_outage())
 
     async def _on_relay(self, message: RelayToLeader, _: Peer) -> GroupReply:
         request, hold = message.request, 0.0

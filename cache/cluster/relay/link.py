@@ -67,17 +67,17 @@ class MemberLink(LoopGroups[GroupCaller]):
 
     async def _send_for_group(self, to: Address | None, request: Request, timeout: float) -> Reply:
         if self._is_loop_ending:  # Its connections have closed, and nothing would close a new one.
-            return self._send_blocking(request, timeout)
+            return self._send_blocking(to, request, timeout)
         return await self.send(to, request, timeout)
 
-    def _send_blocking(self, request: Request, timeout: float) -> Reply:
+    def _send_blocking(self, to: Address | None, request: Request, timeout: float) -> Reply:
         async def send() -> Reply:
-            return await self.send(None, request, timeout)
+            return await self.send(to, request, timeout)
 
         return drive(send())
 
     def _info(self) -> dict[str, GroupInfo]:
-        reply = self._send_blocking(Inspect("consensus"), self.config.operation_timeout)
+        reply = self._send_blocking(None, Inspect("consensus"), self.config.operation_timeout)
         assert isinstance(reply, Inspected)
         return msgspec.msgpack.decode(reply.result, type=dict[str, GroupInfo])
 

@@ -12,6 +12,8 @@ class LocateGroup(WireMessage, frozen=True, tag=260):
     group: str
     uuid: bytes
     """The group that the worker knows, or empty."""
+    leader: str
+    """The latest `GroupLocated.leader` that the worker has. Another one is news."""
     hold: Seconds
     """The longest wait. A new leader ends it, and so does an operator who gives the group up."""
     timeout: Seconds
@@ -26,6 +28,8 @@ class GroupLocated(WireMessage, frozen=True, tag=261):
     is_given_up: bool
     """Whether an operator has given up the group of the request."""
     has_leader: bool
+    leader: str
+    """The address of the leader's member; empty if it is unknown."""
     outage: str
     """The reason why the group would not respond."""
 

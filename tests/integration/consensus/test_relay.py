@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from cache.cluster import ConsistentConfig, LimitsConfig
+from cache.cluster.raft.directory import REQUEST_TIMEOUT_MIN
 from cache.errors import IndeterminateError, NoQuorumError, RejectedError, UnavailableError
 from cache.testing.sim.world import World
 from tests.integration.consensus.workers import SimHosts
@@ -127,6 +128,21 @@ def test_commands_take_effect_once_and_in_order_while_members_die(seed):
         assert 500 < len(set(values)) == len(values) <= total <= len(values) + len(unknown)
 
     simulate(scenario, seed)
+
+
+def test_a_worker_leaves_a_leader_that_hangs_as_soon_as_another_leads():
+    async def scenario(hosts, *workers):
+        await workers[0].run(workers[0].consistent.counter("visits").add())
+        worker = workers[hosts.hosts.index(leader := hosts.leader()) - 1]
+        counter = worker.consistent.counter("visits")
+        await worker.run(counter.add())
+        hosts.members[leader][0].pause()
+        began_at = hosts.world.now
+
+        assert await worker.run(counter.add()) == 3
+        assert hosts.world.now - began_at < REQUEST_TIMEOUT_MIN / 2
+
+    simulate(scenario)
 
 
 def test_the_watches_of_many_workers_leave_room_for_commands():
