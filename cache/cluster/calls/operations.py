@@ -6,8 +6,6 @@ import functools
 from collections.abc import Callable
 from typing import Any, Final
 
-import msgspec
-
 from cache.cluster.wire.messages import exact_decoder
 from cache.features import all_keys, events, limits, locks, processors
 from cache.features.collections.operations import CollectionOperation
@@ -40,7 +38,7 @@ CallerOperation = (
 )
 
 decode_operation: Final[Callable[[bytes], Operation[Any]]] = exact_decoder(  # Any: of every result
-    msgspec.msgpack.Decoder(CallerOperation), "an operation"
+    CallerOperation, "an operation"
 )
 
 
@@ -51,4 +49,4 @@ def decode_result(operation: Operation[R], encoded: bytes) -> R:
 
 @functools.cache
 def _decoder_of(kind: object) -> Callable[[bytes], Any]:  # Any: a value of that type
-    return exact_decoder(msgspec.msgpack.Decoder(kind), "the result of this operation")
+    return exact_decoder(kind, "the result of this operation")

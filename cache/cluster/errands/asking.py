@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
-from msgspec.msgpack import Decoder
-
 from cache.cluster.calls.backend import ClusterBackend
 from cache.cluster.calls.operations import decode_result
 from cache.cluster.errands.messages import EditRows, Execute, Executed, LoadRows, Outcomes, Row
@@ -33,8 +31,8 @@ from cache.values.unusable import LoadResult
 GRACE: Final = 1.0
 """Seconds beyond the timeout in which the member's own error can arrive."""
 
-_row = exact_decoder(Decoder(Row), "a row")
-_executed = exact_decoder(Decoder(Executed), "the result of a processor")
+_row = exact_decoder(Row, "a row")
+_executed = exact_decoder(Executed, "the result of a processor")
 
 
 class RemoteDatabase:

@@ -9,6 +9,7 @@ pauses while there is no leader.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Final, NewType
 
@@ -213,8 +214,6 @@ AnyMessage = (
 )
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_MESSAGES: Final[msgspec.msgpack.Decoder[AnyMessage]] = msgspec.msgpack.Decoder(AnyMessage)
-_MEMBERS: Final = msgspec.msgpack.Decoder(Members)
 
 
 def encode(value: AnyMessage | Members | LogEntry | Rows | Snapshot) -> bytes:
@@ -222,9 +221,9 @@ def encode(value: AnyMessage | Members | LogEntry | Rows | Snapshot) -> bytes:
     return _ENCODER.encode(value)
 
 
-decode_message: Final = exact_decoder(_MESSAGES, "a Raft message")
-decode_members: Final = exact_decoder(_MEMBERS, "members of a Raft group")
-decode_rows: Final = exact_decoder(msgspec.msgpack.Decoder(Rows), "the rows of a database")
+decode_message: Final[Callable[[bytes], AnyMessage]] = exact_decoder(AnyMessage, "a Raft message")
+decode_members: Final = exact_decoder(Members, "members of a Raft group")
+decode_rows: Final = exact_decoder(Rows, "the rows of a database")
 """These decode a peer's bytes, or raise `RemoteProtocolError`."""
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from cache.cluster.ids import MemberId
 from cache.cluster.placement.service import Placement
 from cache.cluster.replication.messages import (
@@ -21,7 +19,7 @@ from cache.cluster.wire.messages import exact_decoder
 from cache.errors import NotOwnerError, RemoteProtocolError
 from cache.store.changes import SWEEP, Change, absence_of, mark_of
 
-_decode = exact_decoder(msgspec.msgpack.Decoder(list[Item]), "a list of records")
+_decode = exact_decoder(list[Item], "a list of records")
 
 _STORED = Replicated()
 

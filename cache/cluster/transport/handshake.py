@@ -58,7 +58,7 @@ class _AnyHello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     protocol_version: int
 
 
-_decode_any_hello: Final = exact_decoder(msgspec.msgpack.Decoder(_AnyHello), "a greeting")
+_decode_any_hello: Final = exact_decoder(_AnyHello, "a greeting")
 
 
 class Side(Enum):

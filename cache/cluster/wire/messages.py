@@ -10,8 +10,9 @@ Tags never change. A changed meaning gets a new tag and a new `PROTOCOL_VERSION`
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar, overload
 
 import msgspec
 
@@ -90,14 +91,20 @@ def encode_message(message: msgspec.Struct) -> bytes:
         raise CodecError(f"{type(message).__name__} cannot be encoded: {error}") from error
 
 
-def exact_decoder(decoder: msgspec.msgpack.Decoder[T], what: str) -> Callable[[bytes], T]:
+@overload
+def exact_decoder(kind: type[T], what: str) -> Callable[[bytes], T]: ...
+@overload
+def exact_decoder(kind: object, what: str) -> Callable[[bytes], Any]: ...  # Any: one of a union
+def exact_decoder(kind: Any, what: str) -> Callable[[bytes], object]:
     """Return a decoding function that raises `RemoteProtocolError` unless its input is exactly one message.
 
-    `what` names the expected message in the error.
+    `what` names the expected message in the error. The first call builds the decoder, because most processes
+    need few of them.
     """
-    decode = decoder.decode
+    built = functools.cache(lambda: msgspec.msgpack.Decoder(kind).decode)
 
-    def decode_exactly(body: bytes) -> T:
+    def decode_exactly(body: bytes) -> object:
+        decode = built()
         try:
             return decode(body)
         except _BAD_BYTES as error:

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from msgspec.msgpack import Decoder
-
 from cache.cluster.admission.messages import JoinVerdict, RequestApproval, ReviewJoins
 from cache.cluster.calls.messages import (
     FetchRoutes,
@@ -115,12 +113,12 @@ Reply = (
 Greeting = Hello | Proof | Rejection | NoPlace
 """Messages of the handshake."""
 
-decode_request: Final[Callable[[bytes], Request]] = exact_decoder(Decoder(Request), "a request")
-decode_reply: Final[Callable[[bytes], Reply]] = exact_decoder(Decoder(Reply), "a reply")
+decode_request: Final[Callable[[bytes], Request]] = exact_decoder(Request, "a request")
+decode_reply: Final[Callable[[bytes], Reply]] = exact_decoder(Reply, "a reply")
 decode_one_way: Final[Callable[[bytes], OneWayMessage]] = exact_decoder(
-    Decoder(OneWayMessage), "a one-way message"
+    OneWayMessage, "a one-way message"
 )
-decode_greeting: Final[Callable[[bytes], Greeting]] = exact_decoder(Decoder(Greeting), "a greeting")
+decode_greeting: Final[Callable[[bytes], Greeting]] = exact_decoder(Greeting, "a greeting")
 """Each raises `RemoteProtocolError` for whatever else a peer may send."""
 
 

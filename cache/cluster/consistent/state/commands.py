@@ -389,12 +389,8 @@ AnyResponse = (
 )
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_command_of: Final[Callable[[bytes], AnyCommand]] = exact_decoder(
-    msgspec.msgpack.Decoder(AnyCommand), "a command"
-)
-_query_of: Final[Callable[[bytes], AnyQuery]] = exact_decoder(
-    msgspec.msgpack.Decoder(AnyQuery), "a query"
-)
+_command_of: Final[Callable[[bytes], AnyCommand]] = exact_decoder(AnyCommand, "a command")
+_query_of: Final[Callable[[bytes], AnyQuery]] = exact_decoder(AnyQuery, "a query")
 
 
 def encode(value: Command | Query | CommandResponse) -> bytes:
@@ -419,6 +415,6 @@ def decode_query(data: bytes) -> AnyQuery | None:
 
 
 decode_response: Final[Callable[[bytes], AnyResponse]] = exact_decoder(
-    msgspec.msgpack.Decoder(AnyResponse), "a response of a consistent structure"
+    AnyResponse, "a response of a consistent structure"
 )
 """Decodes a member's response, or raises `RemoteProtocolError`."""

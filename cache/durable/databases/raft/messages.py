@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import importlib
 import pkgutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from typing import Any, Final, TypeVar, get_type_hints
 
@@ -82,14 +82,14 @@ class Pulse(_Message, frozen=True, tag=5):
 Request = Upload | Apply | Download | Watch | Pulse
 
 encode: Final = msgspec.msgpack.Encoder().encode
-decode_request: Final = exact_decoder(msgspec.msgpack.Decoder(Request), "a request for a database")
-decode_applied: Final = exact_decoder(msgspec.msgpack.Decoder(Applied), "the outcome of a batch")
-decode_pulses: Final = exact_decoder(msgspec.msgpack.Decoder(dict[str, int]), "pulses")
-decode_news: Final = exact_decoder(msgspec.msgpack.Decoder(int), "news")
-
-_decode_named: Final = exact_decoder(
-    msgspec.msgpack.Decoder(list[tuple[str, msgspec.Raw]]), "a list of named values"
+decode_request: Final[Callable[[bytes], Request]] = exact_decoder(
+    Request, "a request for a database"
 )
+decode_applied: Final = exact_decoder(Applied, "the outcome of a batch")
+decode_pulses: Final = exact_decoder(dict[str, int], "pulses")
+decode_news: Final = exact_decoder(int, "news")
+
+_decode_named: Final = exact_decoder(list[tuple[str, msgspec.Raw]], "a list of named values")
 
 
 def encode_batch(operations: Sequence[Operation[Any]]) -> bytes:
@@ -131,13 +131,13 @@ def operation_types() -> dict[str, type[Operation[Any]]]:
 def _operation_decoder(name: str) -> Any:
     if (kind := operation_types().get(name)) is None:
         raise RemoteProtocolError(f"no operation is named {name[:80]!r}")
-    return exact_decoder(msgspec.msgpack.Decoder(kind), f"an operation {name}")
+    return exact_decoder(kind, f"an operation {name}")
 
 
 @cache
 def _result_decoder(kind: type[Operation[Any]]) -> Any:
     result = get_type_hints(kind.apply)["return"]
-    return exact_decoder(msgspec.msgpack.Decoder(result), f"the result of {kind.__name__}")
+    return exact_decoder(result, f"the result of {kind.__name__}")
 
 
 def _error(name: str) -> type[CacheError]:
