@@ -160,7 +160,8 @@ class DirectBackend:
             if not self.is_running:
                 await self._begin()
             try:
-                result = self.store.run(operation)
+                store = self.store
+                result = store.recall(operation) if operation.is_lasting else store.run(operation)
             except BusyError as error:
                 reason, patience = str(error), max(self.timeout, error.patience)
             else:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import math
+from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -43,15 +44,18 @@ class Scan(Operation[tuple[list[bytes], int | None]], frozen=True):
         return rows.keys(self.at[0], self.after, self.limit, self.prefix, now)
 
 
-class Size(Operation[tuple[Totals, bool]], frozen=True):
-    """Returns a map's totals, and whether they may include expired entries."""
+class Size(Operation[tuple[Totals, float]], frozen=True):
+    """Returns a map's totals, and the seconds until they may include expired entries."""
 
     writes = False
-    is_wide = True
+    is_wide = is_lasting = True
 
-    def apply(self, rows: Rows, now: float) -> tuple[Totals, bool]:
+    def apply(self, rows: Rows, now: float) -> tuple[Totals, float]:
         totals = rows.totals_of(self.at[0])
-        return totals, totals.entries > 0 and rows.has_due(now)
+        return totals, rows.first_due() - now if totals.entries else math.inf
+
+    def lasts(self, result: tuple[Totals, float]) -> float:
+        return result[1]
 
 
 class Clear(Operation[tuple[int, int | None]], frozen=True):
@@ -65,8 +69,7 @@ class Clear(Operation[tuple[int, int | None]], frozen=True):
         name = self.at[0]
         if not self.after:
             rows.end_loads(name, self.prefix)
-        entries, after = rows.page(name, self.after, REMOVALS, self.prefix)
-        return rows.remove_each(name, entries, "removed", now), after
+        return rows.remove_page(name, self.after, REMOVALS, self.prefix, now)
 
 
 class Invalidate(Operation[tuple[int, bool]], frozen=True):
@@ -75,11 +78,18 @@ class Invalidate(Operation[tuple[int, bool]], frozen=True):
     tags: tuple[str, ...]
     removes = is_wide = sweeps = True
 
+    def try_alone(self, rows: Rows, now: float) -> tuple[int, bool] | None:
+        # A load that begins after this look reads what the caller has changed before its call.
+        for tag in self.tags:
+            if rows.may_have(self.at[0], tag_term(tag)):
+                return None
+        return 0, False
+
     def apply(self, rows: Rows, now: float) -> tuple[int, bool]:
         name, count, left = self.at[0], 0, REMOVALS
         note_invalidation(rows, name, self.tags, now)
         for term in map(tag_term, self.tags):
-            entries = rows.with_terms(name, term, term, left)
+            entries = rows.with_term(name, term, left)
             count += rows.remove_each(name, entries, "invalidated", now)
             left -= len(entries)
         return count, left == 0
@@ -128,12 +138,19 @@ class AllKeys(Writes[V]):
     ) -> AsyncIterator[tuple[Key, V]]:
         """Yield the keys of `scan`, each with its value."""
         async for keys in self._pages(prefix, match, batch):
-            async for key, value in self._values_of(keys, batch):
+            async for key, value in self._values_of(dict.fromkeys(keys), batch):
                 yield decode_key(key), self._decode(value)  # type: ignore[misc]  # a value of the map
 
-    async def _values_of(self, keys: list[bytes], batch: int) -> AsyncIterator[tuple[bytes, bytes]]:
-        """Yield the encoded keys that hold a value, each with its encoded value."""
-        backend, step = self._backend, min(batch, self._values_at_once)
+    async def _values_of(
+        self, found: Mapping[bytes, bytes | None], batch: int
+    ) -> AsyncIterator[tuple[bytes, bytes]]:
+        """Yield the encoded keys that hold a value, each with it. Read those for which `found` has None."""
+        backend, step, keys = self._backend, min(batch, self._values_at_once), []
+        for key, value in found.items():
+            if value is None:
+                keys.append(key)
+            else:
+                yield key, value
         for first in range(0, len(keys), step):
             some = keys[first : first + step]
             reads = [Get(backend.locate(self.name, key), is_use=False) for key in some]
@@ -150,12 +167,13 @@ class AllKeys(Writes[V]):
     async def _totals(self) -> Totals:
         backend = self._backend
         sizes = await backend.run_parts([Size(part) for part in backend.parts(self.name)])
-        parts = [totals for _, (totals, has_due) in sizes if not has_due]
-        doubtful = [size for size, (_, has_due) in sizes if has_due]
-        purges = [Purge(size.at) for size in doubtful]
-        while purges := [purge for purge, has_more in await backend.run_parts(purges) if has_more]:
-            await is_blocking()
-        parts += [totals for _, (totals, _) in await backend.run_parts(doubtful)]
+        parts = [totals for _, (totals, seconds) in sizes if seconds > 0]
+        if len(parts) < len(sizes):
+            doubtful = [size for size, (_, seconds) in sizes if seconds <= 0]
+            purges = [Purge(size.at) for size in doubtful]
+            while purges := [one for one, has_more in await backend.run_parts(purges) if has_more]:
+                await is_blocking()
+            parts += [totals for _, (totals, _) in await backend.run_parts(doubtful)]
         return Totals(*map(sum, zip(*parts, strict=True)))
 
     async def clear(self, *, delete_rows: bool = False) -> int:

@@ -35,9 +35,7 @@ def locate(name: str, key: bytes) -> At:
 
 def parts(name: str) -> list[At]:
     """Return an address in each shard that can have keys of the map `name`."""
-    seed, kept, fixed = _hashing(name)
-    spots = [fixed] if kept == IN_SHARD else [shard << SHARD_SHIFT for shard in range(SHARDS)]
-    return [(name, b"", spot | seed & IN_SHARD) for spot in spots]
+    return list(_parts(name))
 
 
 def part_of(name: str, shard: int) -> At:
@@ -77,6 +75,13 @@ def _hash_tag(key: bytes) -> bytes:
     if (start := key.find(b"{") + 1) and (end := key.find(b"}", start)) > start:
         return b"s" + key[start:end]
     return key
+
+
+@functools.lru_cache(64)
+def _parts(name: str) -> list[At]:
+    _, kept, fixed = _hashing(name)
+    shards = [fixed >> SHARD_SHIFT] if kept == IN_SHARD else range(SHARDS)
+    return [part_of(name, shard) for shard in shards]
 
 
 @functools.lru_cache(4096)

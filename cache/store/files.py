@@ -20,7 +20,7 @@ from cache.store import machine
 from cache.store.addresses import SHARD_SHIFT, SHARDS, At, locate, parts
 from cache.store.eviction import Eviction
 from cache.store.folder import Life, end
-from cache.store.header import PROCESSES_MAX, READ_MASK, STAMP_SHIFT, Header, cell_of
+from cache.store.header import PROCESSES_MAX, READ_MASK, SHARD_STAMPS, STAMP_SHIFT, Header, cell_of
 from cache.store.large_values import ReusedError
 from cache.store.operation import Check, Operation
 from cache.store.rows import Rows
@@ -109,6 +109,8 @@ class Files:
         """The monotonic instant until which the files may be used without a check."""
         self.recent: dict[str, dict[str | bytes, Remembered]] = {}
         self.recent_bytes = 0
+        self.lasting: list[tuple[object, int, float, Any]] = [(None, 0, 0.0, None)] * SHARDS
+        """For each shard: the last lasting operation, its stamp, when it ends, and its result."""
         seat = life.seats.seat if life else 0
         self.shards = [_Shard(number, seat, self.header) for number in range(SHARDS)]
         self.is_closed = False
@@ -141,7 +143,9 @@ class Files:
                     rows = self._connect(shard)
                 rows.written, rows.operation = 0, operation
                 try:
-                    header.writing[shard.mark] = operation.writes
+                    if operation.writes:
+                        header.writing[shard.mark] = 1
+                        header.stamps[SHARD_STAMPS + number] = header.new_stamp()
                     now = self._monotonic() + settings.origin
                     if (result := operation.try_alone(rows, now)) is None:
                         result = self._transact(shard, rows, operation, check)
@@ -162,7 +166,7 @@ class Files:
                         " file, which may lack that write; read the key before you repeat the call"
                     )
                 raise BusyError("a file was replaced")
-            if shard.stuck and operation.writes:
+            if shard.stuck and rows.written:
                 shard.stuck.pop("lock", None)
             while rows.signals:
                 self.signal_count += 1
@@ -212,6 +216,7 @@ class Files:
             if locks:  # The ticks of a reader or a waiter would hide a stopped writer.
                 self._require_current(shard)  # The files of large values may be being copied.
                 rows.large.begin()
+                shard.stuck.pop("lock", None)
                 shard.connection.set_progress_handler(shard.tick, TICK_STEPS)
             result = operation.apply(rows, self._monotonic() + self.settings.origin)
             if check is not None and operation.writes:

@@ -24,6 +24,8 @@ READ_SLOTS: Final = 1 << 20
 READ_MASK: Final = READ_SLOTS - 1
 STAMP_SHIFT: Final = 2
 """A spot's low bits choose its cell in `reads`, and four of those share a stamp."""
+SHARD_STAMPS: Final = READ_SLOTS >> STAMP_SHIFT
+"""The index of the first stamp that stands for a whole shard."""
 
 LIFE, SEALED, SETTINGS, CHANGED, VOIDS = range(5)
 """Indexes of `Header.numbers`. `CHANGED` is 1 once a caller has written or deleted."""
@@ -37,7 +39,7 @@ _SIZES: Final = (
     *[8 * SHARDS * GENERATIONS] * 2,
     8 * PROCESSES_MAX,
     SHARDS * PROCESSES_MAX,
-    8 * (READ_SLOTS >> STAMP_SHIFT),
+    8 * (SHARD_STAMPS + SHARDS),
     4 * READ_SLOTS,
 )
 _ENDS: Final = tuple(itertools.accumulate(_SIZES))
@@ -77,7 +79,7 @@ class Header:
         self.writing = next(views)
         """For each shard and seat: 1 while that process may be changing the shard."""
         self.stamps = next(views).cast("Q")
-        """For each slot: a number that is replaced before an entry of that slot changes."""
+        """For each slot, and then each shard: a number that is replaced before one of its rows changes."""
         self.reads = next(views).cast("f")
         """For each slot: the instant of the last read of one of its entries, or 0."""
         self.new_stamp = itertools.count(int.from_bytes(os.urandom(8)) >> 1).__next__

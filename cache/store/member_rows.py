@@ -238,6 +238,9 @@ class MemberRows(Rows):
             self.note_change(EntryChange(*at))  # The other side of a split may have the key.
         return entry
 
+    def _reports(self, name: str) -> bool:
+        return True
+
     def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> bool:
         spot = self._spot(entry.id)
         if kind != "expired" or is_collection(entry.value):  # Each replica purges its own values.

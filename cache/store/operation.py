@@ -36,10 +36,16 @@ class Operation(Struct, Generic[R], frozen=True, gc=False, array_like=True, tag=
     """Whether it removes keys that it does not name. The healing of a split must know of that."""
     is_exclusive: ClassVar[bool] = False
     """Whether only one side of a split may run it."""
+    is_lasting: ClassVar[bool] = False
+    """Whether its result stays right until its shard is written, or the time in `lasts` has passed."""
 
     def others(self) -> Sequence[At]:
         """Return the addresses that it reaches besides `at`. An owner refuses those of another partition."""
         return ()
+
+    def lasts(self, result: R) -> float:
+        """Return the seconds for which a result stays right without a write."""
+        raise NotImplementedError
 
     def result_type(self) -> object:
         """Return the type as which the result is decoded."""

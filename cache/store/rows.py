@@ -67,6 +67,10 @@ _CHANGE: Final = f"""
     update entries set value = changed(value), version = max(version + 1, ?4)
     where id = ?1 and key = ?2 and terms is null and bulk is null and deadline > ?3
     and {_IS_PLAIN}"""
+_MAY_HAVE: Final = f"""
+    select exists (select 1 from terms where map = (select number from maps where name = ?1) and term = ?2)
+    or exists (select 1 from records where space = '{LOADS}' || ?1)"""
+_BY_TERM: Final = "terms cross join entries using (id)"
 _COLUMNS: Final = "id, key, value, deadline, coalesce(expiry, deadline), version, terms"
 _LEAN: Final = _COLUMNS.replace("value", "iif(bulk, value, x'')")
 _FIND: Final = (
@@ -360,8 +364,8 @@ class Rows:
 
     def put(self, at: At, value: bytes, expiry: float, tags: Sequence[str], now: float) -> None:
         """Store a value in place of the key's entry."""
-        self.settings.check_size(at[0], len(value))
         if tags or not self.put_plain(at, value, expiry, now):
+            self.settings.check_size(at[0], len(value))
             self._put(at, require_plain(value), expiry, tags, now)
 
     def _put(
@@ -514,11 +518,10 @@ class Rows:
 
     def _remove(self, of: MapRow, entries: Sequence[Entry], kind: str, now: float) -> int:
         """Remove entries, and return how many had not expired."""
-        count, reads = 0, self._header.reads
+        count, ids = 0, [one.id for one in entries]
         losses = {"expired": 0, "evicted": 0}
+        self._vacate(ids)
         for entry in entries:
-            self._stamp(entry.id)
-            reads[entry.id >> PROBE_BITS & READ_MASK] = 0
             if entry.terms:
                 self._drop_terms(of, entry.id, decode(entry.terms))
             if head := head_of(entry.value):
@@ -534,13 +537,19 @@ class Rows:
         if any(losses.values()):
             query = "update maps set expired = expired + ?, evicted = evicted + ? where number = ?"
             self.run(query, (*losses.values(), of.number))
-        self.written += ROW_BYTES * len(entries)
-        if len(entries) == 1:
-            self.run("delete from entries where id = ?", entries[0][:1])
+        if len(ids) == 1:
+            self.run("delete from entries where id = ?", ids)
         else:  # Each statement would copy its pages, so that it can be undone.
-            ids = str([one.id for one in entries])
-            self.run("delete from entries where id in (select value from json_each(?))", (ids,))
+            self.run("delete from entries where id in (select value from json_each(?))", [str(ids)])
         return count
+
+    def _vacate(self, ids: Sequence[int]) -> None:
+        """Make all processes forget entries that are about to be deleted, and their reads."""
+        stamps, reads, stamp = self._header.stamps, self._header.reads, self._header.new_stamp()
+        for id_ in ids:
+            slot = id_ >> PROBE_BITS & READ_MASK
+            stamps[slot >> STAMP_SHIFT], reads[slot] = stamp, 0.0
+        self.written += ROW_BYTES * len(ids)
 
     def _report(self, of: MapRow, entry: Entry, kind: str, now: float) -> bool:
         """Tell those who follow a map of a removal, and return whether it counts here."""
@@ -565,7 +574,11 @@ class Rows:
     def _page(
         self, name: str, after: int, limit: int, prefix: bytes
     ) -> tuple[str, list[object], int | None]:
-        """Return a page's condition with its values, and the `after` of the next page."""
+        """Look at `limit` entries of a map, and return the `after` of the next page.
+
+        Before that come the condition and its values for those with `prefix`. `after` begins with 0, and
+        stays valid in a copy of the file.
+        """
         number = self._number(name) or 0
         first, end = number << MAP_SHIFT | after, number + 1 << MAP_SHIFT
         query = "select id from entries where id >= ? and id < ? order by id limit 1 offset ?"
@@ -578,37 +591,60 @@ class Rows:
             values += len(prefix) + 1, *key_starts(prefix)
         return condition, values, beyond and end - (number << MAP_SHIFT)
 
-    def page(
-        self, name: str, after: int, limit: int, prefix: bytes
-    ) -> tuple[list[Entry], int | None]:
-        """Look at `limit` entries of a map, and return the `after` of the next page.
-
-        Before that come those with `prefix` that the operation reaches, without their values. They may have
-        expired. `after` begins with 0, and stays valid in a copy of the file.
-        """
+    def remove_page(
+        self, name: str, after: int, limit: int, prefix: bytes, now: float
+    ) -> tuple[int, int | None]:
+        """Remove the entries of a `_page`. Return how many had not expired, and the next `after`."""
         condition, values, rest = self._page(name, after, limit, prefix)
-        return self._select(f"{condition} and {self._reach}", values, with_values=False), rest
+        condition, ids = f"{condition} and {self._reach}", []
+        if not self._reports(name):  # Most entries are then nothing but their row.
+            bare = f"from entries where {condition} and terms is null and bulk is null and deadline > ?"
+            self._vacate(ids := self._column(f"select id {bare}", (*values, now)))
+            self.run(f"delete {bare}", (*values, now))
+        others = self._select(condition, values, with_values=False)
+        return len(ids) + self.remove_each(name, others, "removed", now), rest
+
+    def _reports(self, name: str) -> bool:
+        """Return whether `_report` has anybody to tell."""
+        return bool(self.run("select is_followed from maps where name = ?", (name,)).get)
+
+    def _column(self, query: str, values: Sequence[object]) -> list[Any]:  # Any: the column's type
+        found = self.run(query, values).get  # apsw makes no list of one row.
+        return found if type(found) is list else [] if found is None else [found]
 
     def keys(
         self, name: str, after: int, limit: int, prefix: bytes, now: float
     ) -> tuple[list[bytes], int | None]:
-        """Like `page`, for the keys that are present."""
+        """Return the keys of a `_page` that are present, and the next `after`."""
         condition, values, rest = self._page(name, after, limit, prefix)
         query = f"select key from entries where {condition} and deadline > ? and {self._reach}"
-        found = self.run(query, (*values, now)).get  # apsw makes no list of one row.
-        return [found] if type(found) is bytes else found or [], rest
+        return self._column(query, (*values, now)), rest
 
-    def with_terms(self, name: str, low: bytes, high: bytes, limit: int = -1) -> list[Entry]:
-        """Return up to `limit` entries that have a term from `low` to `high`, without their values."""
+    def with_term(self, name: str, term: bytes, limit: int) -> list[Entry]:
+        """Return up to `limit` entries that have a term, without their values."""
         return self._select(
-            f"map = ? and term between ? and ? and {self._reach} limit ?",
-            (self._number(name), low, high, limit),
+            f"map = ? and term = ? and {self._reach} limit ?",
+            (self._number(name), term, limit),
             with_values=False,
-            source="terms cross join entries using (id)",
+            source=_BY_TERM,
         )
 
+    def values_with_terms(
+        self, name: str, span: tuple[bytes, bytes], now: float, limit: int, bytes_max: int
+    ) -> list[tuple[bytes, bytes | None]]:
+        """Return up to `limit` present keys that have a term in `span`, with their values up to a size."""
+        return self.run(  # type: ignore[no-any-return]
+            f"select key, iif(bulk is null and length(value) <= ?, value, null) from {_BY_TERM}"
+            f" where map = ? and term between ? and ? and deadline > ? and {self._reach} limit ?",
+            (bytes_max, self._number(name), *span, now, limit),
+        ).fetchall()
+
+    def may_have(self, name: str, term: bytes) -> bool:
+        """Return whether an entry has a term, or a load is running that may store one."""
+        return bool(self.run(_MAY_HAVE, (name, term)).get)
+
     def count_terms(self, name: str, low: bytes, high: bytes, limit: int) -> int:
-        """Return how many entries `with_terms` would."""
+        """Return how many entries have a term from `low` to `high`, up to `limit`."""
         query = "select count(*) from (select 1 from terms where map = ? and term between ? and ? limit ?)"
         return int(self.run(query, (self._number(name), low, high, limit)).fetchall()[0][0])
 
@@ -630,7 +666,7 @@ class Rows:
             )
 
     def index(self, name: str, after: int, limit: int) -> int | None:
-        """Give all entries of a `page` the terms of the fields that their map indexes now."""
+        """Give all entries of a `_page` the terms of the fields that their map indexes now."""
         of, (condition, values, rest) = self._map(name), self._page(name, after, limit, b"")
         for entry in self._select(condition, values):
             terms = self._set_terms(of, self._whole(entry), entry, entry.tags)
@@ -665,6 +701,10 @@ class Rows:
 
     def _purged_at(self, entry: Entry, now: float) -> float:
         return entry.deadline
+
+    def first_due(self) -> float:
+        """Return an instant before which no entry of the shard expires."""
+        return self.run("select coalesce(min(due), 9e999) from entries where due is not null").get  # type: ignore[no-any-return]
 
     def has_due(self, now: float) -> bool:
         """Return whether `purge` would find an entry, a record, an item or a file."""

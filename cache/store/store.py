@@ -27,11 +27,20 @@ from cache.runtime.clock import Clock, SystemClock
 from cache.runtime.forks import watch
 from cache.runtime.threads import singleton
 from cache.store import machine
-from cache.store.addresses import At, parts
+from cache.store.addresses import SHARD_SHIFT, At, parts
 from cache.store.counts import AddCalls, Tally
 from cache.store.files import Files, Layout, Remembered
 from cache.store.folder import Life, Place, join
-from cache.store.header import BORN_AT, CHANGED, ORIGIN, READ_MASK, SETTINGS, STAMP_SHIFT, USED_AT
+from cache.store.header import (
+    BORN_AT,
+    CHANGED,
+    ORIGIN,
+    READ_MASK,
+    SETTINGS,
+    SHARD_STAMPS,
+    STAMP_SHIFT,
+    USED_AT,
+)
 from cache.store.large_values import LARGE_BYTES
 from cache.store.operation import Check, Operation
 from cache.store.settings import Statement
@@ -222,6 +231,18 @@ class Store:
             return files.run(operation, check)
         finally:
             thread.is_inside = False
+
+    def recall(self, operation: Operation[R]) -> R:
+        """Like `run`, for a lasting operation. It is remembered as `Files.peek` describes for a row."""
+        files, moment, shard = self.files, self.monotonic(), operation.at[2] >> SHARD_SHIFT
+        stamp = files.header.stamps[SHARD_STAMPS + shard]
+        known, known_stamp, until, result = files.lasting[shard]
+        if stamp != known_stamp or known != operation or not until > moment < files.trusted_until:
+            is_quiet = files.header.is_quiet(shard)
+            result = self.run(operation)
+            if is_quiet:
+                files.lasting[shard] = operation, stamp, moment + operation.lasts(result), result
+        return result  # type: ignore[no-any-return]
 
     def peek(self, name: str, key: Key) -> bytes | None:
         """Return the encoded value of a key, None if it is absent, or `UNKNOWN`. This never waits.

@@ -29,6 +29,13 @@ BUILD_STEP: Final = 200
 COUNTED_MAX: Final = 2_000
 """Matches that are counted to choose the most selective condition."""
 
+FEW: Final = 64
+SHORT_BYTES: Final = 1024
+"""A part with fewer matches returns their short values at once. Other values are read one by one."""
+
+Candidates = list[tuple[bytes, bytes | None]]
+"""Encoded keys, each with its value if that has been read."""
+
 
 class ListIndexes(Operation[dict[str, str]], frozen=True):
     """Returns the paths of a map's indexes by name."""
@@ -91,21 +98,22 @@ class Unbuild(Operation[None], frozen=True):
         rows.set_indexes(self.at[0], built)
 
 
-class Find(Operation[list[bytes] | None], frozen=True):
-    """Returns the keys of a part that may match, or None if an index is not built there."""
+class Find(Operation[Candidates | None], frozen=True):
+    """Returns the entries of a part that may match, or None if an index is not built there."""
 
     spans: dict[str, tuple[bytes, bytes]]
     writes = False
     is_wide = True
 
-    def apply(self, rows: Rows, now: float) -> list[bytes] | None:
+    def apply(self, rows: Rows, now: float) -> Candidates | None:
         name, built = self.at[0], rows.indexes(self.at[0])
         if any(built.get(path, 0) is not None for path in self.spans):
             return None
         spans = list(self.spans.values())
         if len(spans) > 1:
             spans.sort(key=lambda one: rows.count_terms(name, one[0], one[1], COUNTED_MAX))
-        return [entry.key for entry in rows.with_terms(name, *spans[0])]
+        found = rows.values_with_terms(name, spans[0], now, FEW, SHORT_BYTES)
+        return found if len(found) < FEW else rows.values_with_terms(name, spans[0], now, -1, 0)
 
 
 class Queries(AllKeys[V]):
@@ -154,13 +162,13 @@ class Queries(AllKeys[V]):
                     found += 1
                     yield decode_key(key), self._decode(value)  # type: ignore[misc]  # a value of the map
 
-    async def _candidates(self, find: Find) -> list[bytes]:
-        keys = list[bytes]()
+    async def _candidates(self, find: Find) -> dict[bytes, bytes | None]:
+        values: dict[bytes, bytes | None] = {}
         for narrow, found in await self._backend.run_parts([find]):
             if found is None:
                 await self._build([Build(narrow.at, path) for path in find.spans])
-            keys += await self._candidates(narrow) if found is None else found
-        return keys
+            values.update(await self._candidates(narrow) if found is None else found)
+        return values
 
 
 def _matches(encoded: bytes, ranges: list[Range]) -> bool:

@@ -116,6 +116,36 @@ def test_no_read_returns_a_value_that_an_acknowledged_write_has_replaced(start, 
     assert [0, 0] == [reader.result() for reader in readers]
 
 
+def add_keys(shop, board):
+    acknowledged = numbers(board)
+    for number in itertools.count(1):
+        shop.set(number, number)
+        acknowledged[0] = number
+
+
+def test_a_size_counts_every_acknowledged_key(start, shop, board):
+    acknowledged = numbers(board)
+    start().begin(add_keys, board)
+
+    while (floor := acknowledged[0]) < 3000:
+        assert shop.size() >= floor
+
+
+@pytest.mark.parametrize(("call", "arguments"), [("invalidate_tags", ["a", "b"]), ("clear", [])])
+def test_a_process_forgets_the_keys_and_the_size_that_another_has_swept(
+    start, shop, call, arguments
+):
+    other = start()
+    other.set_many(ENTRIES, tags=arguments[1:])
+    other.set_many(large := dict.fromkeys(range(20), bytes(40_000)), tags=["a"])
+    for _ in range(2):
+        assert (ENTRIES | large, 1020) == (shop.get_many([*ENTRIES, *large]), shop.size())
+
+    assert 1020 == getattr(other, call)(*arguments)
+
+    assert ({}, 0) == (shop.get_many([*ENTRIES, *large]), shop.size())
+
+
 def hold_the_gil(_, board):
     numbers(board)[0] = 1
     ctypes.PyDLL(None).pause()
@@ -170,6 +200,18 @@ def test_the_others_go_on_past_a_process_that_is_paused_inside_a_write(start, sh
         sleeper.result()
     assert {**ENTRIES, "session:1": "newer"} == sleeper.get_many(list(ENTRIES))
     assert pages == shop.get_many(pages)
+
+
+def test_an_invalidation_does_not_wait_for_a_shard_without_its_tag(start, shop):
+    sleeper = start()
+    sleeper.set_many(ENTRIES)
+    sleeper.begin(pause_inside_a_write, "session:1")
+    until(sleeper.is_paused)
+
+    assert 0 == shop.invalidate_tags("apple")
+
+    sleeper.resume()
+    assert sleeper.result() is None  # Nobody has gone on in a copy.
 
 
 class WorkInside(Operation, frozen=True):

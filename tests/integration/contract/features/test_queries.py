@@ -69,6 +69,16 @@ async def test_a_find_sees_every_change_and_gives_each_entry_once(whole):
     assert sorted(key for key, _ in await listed(whole.find(n=0))) == list(range(6, 1200, 2))
 
 
+@pytest.mark.parametrize("count", [30, 1300])
+async def test_a_find_gives_short_and_long_values_among_few_and_many_matches(whole, count):
+    texts = {0: "x" * 40_000, 1: "x" * 2000, 2: "x" * 1000}
+    entries = {number: {"n": 1, "text": texts.get(number, "")} for number in range(count)}
+    await whole.add_index("n")
+    await whole.set_many(entries)
+
+    assert sorted(await listed(whole.find(n=1))) == list(entries.items())
+
+
 async def test_indexes_are_listed_and_removed(shop):
     await shop.add_index("home.city")
     await shop.add_index("home.city")

@@ -12,7 +12,7 @@ from cache.cluster.wire import frames, packets, registry
 from cache.cluster.wire.messages import PROTOCOL_VERSION
 
 DIGESTS = {
-    6: "08d457accbedb1b6",
+    6: "1159e6cf5d2953c9",
 }
 """The schema of each version. The entry of a released version never changes."""
 
