@@ -74,7 +74,7 @@ class Row:
     goal: float = 2.0
     """The least ratio of our rate to that of the best peer."""
     bound: Callable[[Case], Trial] | None = None
-    """A bare flush or round trip. Coming within 1.3 times of it also meets the goal."""
+    """A bare flush, commit or round trip. Coming within 1.3 times of it also meets the goal."""
     seconds_max: float | None = None
     """The goal of a row without peers: the time of one call."""
     seconds: float = 0.05

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+import apsw
+
 from benchmarks import inputs
 from benchmarks.inputs import TTL
 from benchmarks.row import Case
@@ -49,6 +51,20 @@ def set_(store: Any, case: Case, *, draw: Draw = Random.randbytes, kind: Kind = 
         lambda entry: store.set(entry[0], entry[1], ttl=TTL),
         zip(itertools.cycle(keys), itertools.cycle(values)),
         lambda entry, _: store.get(entry[0]) == entry[1] if kind is Calls else is_stored(*entry),
+    )
+
+
+def commit(case: Case) -> Calls:
+    """Change one short row of a SQLite file in memory, which is the least that a write to a store costs."""
+    run = apsw.Connection(str(case.memory / "bare.sqlite")).cursor().execute
+    run(
+        "pragma journal_mode = wal; pragma synchronous = off; pragma wal_autocheckpoint = 64;"
+        " create table bare (number int); insert into bare values (-1)"
+    ).fetchall()
+    return Calls(
+        lambda number: run("update bare set number = ?", (number,)),
+        itertools.count(),
+        lambda number, _: run("select number from bare").get == number,
     )
 
 

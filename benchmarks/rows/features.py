@@ -223,6 +223,7 @@ limited = partial(
     unit="keys",
     ours=lambda case: f"cachegrid+{stores.host_url(case)}",
     peers={"redis-py": stores.redis_url},
+    bound=work.commit,
 )
 locks = partial(Row, "a free lock", sizes=(10, 100), unit="keys")
 collection = partial(
@@ -241,7 +242,7 @@ ROWS = [
     decorated_async("hit of a model", work=partial(work.hit, draw=inputs.model, kind=AsyncCalls)),
     decorated_async("miss of a dict", work=partial(work.miss, draw=inputs.order, kind=AsyncCalls)),
     django_cache("`get` of a dict", work=partial(work.get, draw=inputs.order)),
-    django_cache("`set` of a dict", work=partial(work.set_, draw=inputs.order)),
+    django_cache("`set` of a dict", work=partial(work.set_, draw=inputs.order), bound=work.commit),
     django_cache("`get` of a page", work=work.get, sizes=(50_000, 500_000), unit="bytes"),
     limited(
         "fixed window",

@@ -76,6 +76,7 @@ POOLED = SHARDED | {
 THREADS = WORKERS | {"sizes": (1, 10), "unit": "threads", "peers": POOLED}
 
 blocking = partial(Row, interface="blocking", ours=stores.host, peers=FOR_BYTES)
+write = partial(blocking, bound=work.commit)
 awaited = partial(
     Row, interface="async", ours=stores.host_async, peers={"redis.asyncio": stores.redis_async}
 )
@@ -84,13 +85,13 @@ ROWS = [
     blocking("`get`", work=work.get, **SMALL),
     blocking("`get` of a dict", work=partial(work.get, draw=inputs.order), **DICTS),
     blocking("`get` of a large value", work=work.get, **LARGE),
-    blocking("`set`", work=work.set_, **SMALL),
-    blocking("`set` of a new key", work=set_new, **SMALL),
-    blocking("`set` of a dict", work=partial(work.set_, draw=inputs.order), **DICTS),
+    write("`set`", work=work.set_, **SMALL),
+    write("`set` of a new key", work=set_new, **SMALL),
+    write("`set` of a dict", work=partial(work.set_, draw=inputs.order), **DICTS),
     blocking("`set` of a large value", work=work.set_, **LARGE),
     blocking("`get_many`", work=work.get_many, **BATCHES),
     blocking("`set_many`", work=work.set_many, **BATCHES),
-    blocking("`incr`", work=work.incr, **BATCHES),
+    write("`incr`", work=work.incr, **BATCHES),
     blocking("nine reads to one write", work=partial(in_workers, writes=0.1), **WORKERS),
     blocking("`set` in workers", work=partial(in_workers, writes=1), **WORKERS),
     blocking("nine reads to one write, beside a busy thread", work=in_threads, **THREADS),

@@ -40,7 +40,7 @@ class Ours:
 
     def __init__(self, url: str) -> None:
         self._store = store = cache.SyncCache.open(url)
-        self.get, self.size, self.clear = store.get, store.size, store.clear
+        self.get, self.set, self.size, self.clear = store.get, store.set, store.size, store.clear
         self.scan, self.invalidate = store.scan, store.invalidate_tags
 
     def fill(self, size: int, *, is_indexed: bool) -> None:
@@ -80,6 +80,9 @@ class OnRedis:
     def get(self, key: str) -> Any:
         return (value := self._client.get(key)) and pickle.loads(value)
 
+    def set(self, key: str, value: object) -> None:
+        self._client.set(key, pickle.dumps(value))
+
     def find(self, group: int) -> dict[str, Any]:
         keys = list(self._index.smembers(group))
         values = map(pickle.loads, self._client.mget(keys))
@@ -100,7 +103,7 @@ class OnDiskcache:
 
     def __init__(self, folder: Path) -> None:
         self._store = store = diskcache.Cache(str(folder), tag_index=True, cull_limit=0)
-        self.get, self.invalidate = store.get, store.evict
+        self.get, self.set, self.invalidate = store.get, store.set, store.evict
         self.size, self.scan = partial(len, store), partial(iter, store)
 
     def fill(self, size: int, **_: object) -> None:
@@ -131,6 +134,15 @@ def get(store: Any, case: Case) -> Calls:
 
 def size(store: Any, case: Case) -> Calls:
     return Calls(lambda _: store.size(), [0], lambda _, found: found == case.size)
+
+
+def size_after_set(store: Any, case: Case) -> Calls:
+    """Write before each count, so that no side can answer with the one before."""
+    return Calls(
+        lambda it: (store.set(*it), store.size()),
+        list(map(entry, case.random.sample(range(case.size), 1000))),
+        lambda _, results: results[1] == case.size,
+    )
 
 
 def scan(store: Any, case: Case) -> Calls:
@@ -177,6 +189,7 @@ large = partial(
 ROWS = [
     large("first `get` of a key", work=get, sizes=(100_000, 1_000_000)),
     large("`size`", work=size, sizes=(100_000, 1_000_000)),
+    large("`set`, `size`", work=size_after_set),
     large("`scan`", work=scan, rounds=3),
     large("`find` of 10", work=find, peers={"redis-py": filled(OnRedis)}),
     large("`invalidate_tags` of 10", work=invalidate, seconds=10),
