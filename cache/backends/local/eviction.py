@@ -135,6 +135,7 @@ class S3Fifo:
         self.entries.clear()
         self._small, self._main, self._ghosts = Queue(), Queue(), Queue()
         self._share = 0.1  # The paper's value.
+        self._newest: Key | None = None
 
     def record(self, key: Key) -> None:
         """Count a use, up to `USES_MAX`."""
@@ -145,25 +146,26 @@ class S3Fifo:
     def added(self, key: Key) -> None:
         """Add a ghost to the main queue, and an unknown key to the small one."""
         (self._small if self._ghosts.pop(key, True) else self._main)[key] = None
+        self._newest = key
 
     def removed(self, key: Key) -> None:
         """Take the key out of its queue."""
         del (self._small if key in self._small else self._main)[key]
 
     def evict(self) -> Key:
-        """Return the first key without uses, from the small queue or the main queue."""
+        """Return the first key without uses, from the small queue or the main queue, but not the newest."""
         held = len(self.entries)
         while True:
             small, small_max = len(self._small), int(held * self._share) or 1
-            from_main = small < held and small <= small_max
-            key = (self._main if from_main else self._small).popitem(last=False)[0]
+            from_main = small < held - 1 and small <= small_max
+            key = (self._main if from_main or not small else self._small).popitem(last=False)[0]
             value, expiry, weight, uses = self.entries[key]
             # If the queue is far too long, as after the first fill, its keys have had extra time.
             if not from_main and small <= 1.1 * small_max + 1:
                 self._adapt(1.0 if uses else -SHARE_DECAY * small / held, held)
-            if not uses:
+            if not uses and (key != self._newest or held == 1):
                 break
-            self.entries[key] = (value, expiry, weight, uses - 1 if from_main else 0)
+            self.entries[key] = (value, expiry, weight, uses - 1 if from_main and uses else 0)
             self._main[key] = None
         if not from_main:
             self._ghosts[key] = None

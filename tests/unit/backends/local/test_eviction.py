@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cache import SyncCache
 from cache.backends.local.eviction import (
     POLICIES,
     RECENT_MAX,
@@ -274,3 +275,13 @@ def test_s3fifo_gives_newcomers_room_when_demand_moves() -> None:
     assert settled_share < 0.05
     assert policies[0]._share > 0.5
     assert ours > 0.98 * theirs
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("size", [1, 2, 3, 50])
+def test_a_write_never_evicts_its_own_key(policy, size):
+    random = Random(size)
+    with SyncCache(f"local://?max_entries={size}&policy={policy}") as shop:
+        for number in range(3000):
+            shop.set(key := random.randrange(3 * size), number)
+            assert shop.get(key) == number
