@@ -33,7 +33,7 @@ logger = GuardedLogger(__name__)
 JOIN_WAIT: Final = 1.0
 """Seconds for which `start` waits for the database. A cluster may have no quorum yet."""
 
-COURTESY: Final = 0.025
+COURTESY: Final = 0.01
 """Seconds for which a worker leaves runs to the ones that are less busy."""
 
 SWEEP_INTERVAL: Final = 5.0

@@ -30,8 +30,11 @@ from cache.runtime.threads import singleton
 
 FILE: Final = "jobs.sqlite"
 
-CHECKPOINT_PAGES: Final = 2000
-"""The write-ahead log is copied into the file whenever it has grown by this much."""
+CHECKPOINT_PAGES: Final = 500
+"""The write-ahead log is copied into the file whenever it has grown by this much.
+
+A short log is soon written over, and a flush of that costs half as much as one that lengthens the file.
+"""
 
 SETTINGS: Final = """
 PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY; PRAGMA cache_size = -2048;
