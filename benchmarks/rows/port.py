@@ -1,4 +1,4 @@
-"""The Redis port of one `cache node` beside redis-server, under redis-benchmark with 50 connections."""
+"""The Redis port of a host and of a member beside redis-server, under redis-benchmark with 50 connections."""
 
 from __future__ import annotations
 
@@ -14,6 +14,12 @@ from benchmarks.trials import Round, Trial, require
 CONNECTIONS = 50
 KEYS = [f"key:{number:012}" for number in range(1000)]
 """The keys that redis-benchmark draws."""
+
+
+def host(case: Case) -> int:
+    port = free_port()
+    url = f"cluster://siblings/port?directory={case.memory}&resp_bind=127.0.0.1:{port}"
+    return case.serve(port, *COMMAND, "node", "--url", f"{url}&resp_password=none")
 
 
 def node(case: Case) -> int:
@@ -45,16 +51,17 @@ class Load(Trial):
 ROWS = [
     Row(
         f"`{command}`{label}",
-        "Redis port",
+        interface,
         (100, 1000),
         "bytes",
-        ours=lambda case: case.shared(node),
+        ours=lambda case, server=server: case.shared(server),
         peers={"redis-server": lambda case: case.shared(stores.redis_server)},
         work=partial(Load, command=command, pipeline=pipeline),
         goal=goal,
         seconds=0.15,
         rounds=3,
     )
+    for interface, server in [("Redis port", host), ("Redis port of a member", node)]
     for label, pipeline, goal in [("", 1, 0.5), (", 16 in a pipeline", 16, 0.2)]
     for command in ("GET", "SET")
 ]
