@@ -112,7 +112,7 @@ async def held(member: MemberHandle) -> list[Any]:
 
     async def look(node: Node) -> list[Any]:  # Any: records
         access = log_of(node)._access
-        machine = node._services.consensus.host.groups[GroupId("main")]._machine
+        machine = node._services.consensus.host.groups[GroupId("main")].machine
         assert machine is not None, f"{node!r} has no replica"
         answer = machine.query(encode(LogRead(access.name, 0, 1000, until_some=False)))
         assert answer is not None, "it is not to be held"

@@ -40,7 +40,8 @@ RETRY_COUNT: Final = 5
 TIMED: Final = {
     "aiohttp-session": r"::test_load_session_dont_load_expired_session",
     "cachelib": r"::test_expiration",
-    "channels-redis": r"::test_(groups_(basic|same_prefix|multiple_hosts\w*)|message_expiry\w+)",
+    "channels-redis": r"::test_(groups_(basic|same_prefix|multiple_hosts\w*)|message_expiry\w+"
+    r"|receive_cancel)",  # Most of its receives must end within 3 ms.
     "django": r"::test_(expiration|set_many_expiration|touch|view_decorator|cache_page_timeout)",
     "django-redis": r"::test_(p?ttl|p?expire|setnx_timeout|timeout\w*|touch_\w+_timeout|touch_forever)",
     "dogpile": r"::test_(region_expire|threaded_dogpile)",

@@ -68,12 +68,15 @@ async def test_open_it_costs_nothing() -> None:
     assert cache.get.__func__ is ClusterCache.get  # type: ignore[attr-defined]  # a method has it
     awaited = {name for name in dir(Cache) if not name.startswith("_")}
     handles = {"events", "lock", "topic", "topics", "topic_counts", "register_processor"}
+    handles |= {"hash", "list", "set_of", "sorted_set"}
     assert awaited - handles - {"cached", "namespace", "stats", "close"} | {
         "_drop_cached",
         "_invalidate_cached",
         "_peek",
         "_peek_again",
         "_peek_entry",
+        "_reserve",
+        "_store_reserved",
     } == {*BOUND}
 
 
