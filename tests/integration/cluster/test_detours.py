@@ -192,6 +192,30 @@ def test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later(
     run_cluster(scenario, size=3, seed=seed, partition_count=16)
 
 
+@pytest.mark.sim
+@pytest.mark.parametrize("seed", range(4))
+def test_a_relayed_clear_that_was_repeated_elsewhere_removes_nothing_later(seed: int) -> None:
+    """A `clear` has no number by which its owner could reject it as late."""
+
+    async def scenario(cluster: TestCluster) -> None:
+        shop, key = await _cut_off_from_an_owner(cluster)
+        await shop.set(key, 0)
+        await cluster.sleep(0.1)
+        (relay,) = (
+            index for index in (0, 1) if node_of(cluster, index)._services.context.rpc._relayed
+        )
+        await cluster.pause(relay)
+
+        await shop.clear()
+        await shop.set(key, 2)
+        await cluster.resume(relay)
+        await cluster.sleep(5.0)
+
+        assert await cluster.member(2).map("shop").get(key) == 2
+
+    run_cluster(scenario, size=3, seed=seed, partition_count=16)
+
+
 async def _cut_off_from_an_owner(cluster: TestCluster) -> tuple[MapHandle, str]:
     """Return a map of a client that cannot reach member 2, and a key that this one owns."""
     await cluster.wait_for_convergence()

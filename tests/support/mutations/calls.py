@@ -19,7 +19,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "calls: a member that is known to be dead is called again",
         "RpcEndpoint.call",
         condition("dead", "self._closed"),
-        f"{SILENT_OWNER}::test_a_call_to_a_member_that_hangs_goes_to_the_next_owner",
+        "tests/unit/cluster/transport/test_rpc.py::test_calls_to_a_dead_member_fail_at_once",
     ),
     Mutation(
         "calls: a consistent call waits for the former leader",
@@ -31,7 +31,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "detours: a replaced connection is still served",
         "RpcEndpoint._end_replaced",
         skip("end"),
-        f"{DETOURS}::test_a_relayed_write_that_was_repeated_elsewhere_takes_no_effect_later",
+        f"{DETOURS}::test_a_relayed_clear_that_was_repeated_elsewhere_removes_nothing_later",
     ),
     Mutation(
         "detours: a tunnel leads to any address",
