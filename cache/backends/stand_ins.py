@@ -6,6 +6,7 @@ The rule is applied where a URL is opened, because modules open caches before a 
 from __future__ import annotations
 
 import atexit
+import inspect
 import os
 import sys
 from collections.abc import Callable, Mapping
@@ -43,7 +44,16 @@ def folder_of_test_jobs() -> str | None:
 def _has_test_runner() -> bool:
     main = vars(sys.modules["__main__"])
     is_script = "unittest" in sys.modules and Path(main.get("__file__") or "").match("test*.py")
-    return "PYTEST_VERSION" in os.environ or main.get("__package__") == "unittest" or is_script
+    is_command = "PYTEST_VERSION" in os.environ or main.get("__package__") == "unittest"
+    return is_command or is_script or is_called_by_unittest()
+
+
+def is_called_by_unittest() -> bool:
+    """Return whether this thread is inside a test. Nothing shows earlier that a script will run any."""
+    frame = inspect.currentframe() if "unittest" in sys.modules else None
+    while frame is not None and frame.f_globals.get("__name__") != "unittest.suite":
+        frame = frame.f_back
+    return frame is not None
 
 
 def _folder(variable: str, is_test_run: Callable[[], bool]) -> str | None:

@@ -312,6 +312,7 @@ class App:
             self._discard()  # Its event loop has ended without `close`.
         if self._is_open:
             raise ConfigError("the app is already running in this process; start it once")
+        session.keep_from_tests()
         self._is_open = True
         try:
             database = await session.location.open(self.config, is_worker=worker, may_create=create)

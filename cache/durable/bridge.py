@@ -90,6 +90,7 @@ class Bridge:
             self._app._wait_for(submit(loop, self._app.close))
 
     def _loop(self, *, is_requested: bool = False) -> asyncio.AbstractEventLoop:
+        self._app._session.keep_from_tests()
         # Only a start takes the lock, because a signal handler may interrupt a call and use the app.
         if (loop := self._app._running_loop()) is not None and self._starter is None:
             return loop

@@ -33,13 +33,17 @@ def location_of(
 ) -> Location:
     """Return the location that the arguments of `App` name. A URL may have options that concern only a cache.
 
-    During tests it is a folder of the test run, so that no worker of the real application gets their runs.
-
     Raises:
         ConfigError: the URL is malformed, or the location cannot store durable work.
     """
-    location = _as_written(where, name, keeper, memory=memory)
-    if (folder := folder_of_test_jobs()) is None or (identity := location.identity()) is None:
+    return for_tests(_as_written(where, name, keeper, memory=memory))
+
+
+def for_tests(location: Location) -> Location:
+    """Return a folder of the test run during tests, so that no real worker gets their runs."""
+    if location.is_stand_in or (folder := folder_of_test_jobs()) is None:
+        return location
+    if (identity := location.identity()) is None:
         return location
     own = Path(folder, sha256(identity.encode()).hexdigest()[:8])
     own.mkdir(0o700, parents=True, exist_ok=True)

@@ -8,11 +8,13 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 from weakref import WeakValueDictionary
 
+from cache.backends.stand_ins import is_called_by_unittest
 from cache.durable.client import Client
 from cache.durable.config import AppConfig
 from cache.durable.context import Carried
 from cache.durable.databases.base import Location
-from cache.errors import ClosedError, WrongLoopError
+from cache.durable.locations import for_tests
+from cache.errors import ClosedError, UsageError, WrongLoopError
 from cache.runtime.asyncio_cleanup import time_limit
 
 
@@ -27,6 +29,20 @@ class Session:
         self.client: Client | None = None
         self.locks: WeakValueDictionary[tuple[Client, str], asyncio.Lock] = WeakValueDictionary()
         """Lets one call of this process at a time request the lock of each entity."""
+
+    def keep_from_tests(self) -> None:
+        """Leave the real location if the caller is a test that has begun after the app was made.
+
+        Raises:
+            UsageError: the app is already running there.
+        """
+        if is_called_by_unittest() and (own := for_tests(self.location)) is not self.location:
+            if self.client is not None:
+                raise UsageError(
+                    "this test would reach the real queue, because the app was started before the tests"
+                    " began; run them with `python -m unittest`, or start the app in `setUp`"
+                )
+            self.location = own
 
     def running(self) -> Client:
         """Return the client, or raise if this code cannot use it."""

@@ -171,6 +171,7 @@ class BaseTask(Generic[P, R]):
             IndeterminateError: the call may be stored. Submit it again with the same key.
         """
         frame, other = CURRENT.get(), None
+        self._session.keep_from_tests()
         if self._connection is not None:
             client = self._session.running()
             submit = self._prepare(client, args, kwargs)

@@ -329,6 +329,37 @@ def test_the_tests_of_an_application_never_reach_its_queue(tmp_path, runner, pla
     assert not (tmp_path / "real").exists()
 
 
+IN_A_SCRIPT = """
+from cache import UsageError
+from cache.durable import App, SyncApp
+import unittest
+
+jobs = SyncApp(app := App({url!r}))
+echo = app.task(lambda text: text, name="echo")
+
+class Site(unittest.TestCase):
+    def test_it(self):
+        print(echo.delay("a").result(60))
+
+{before}
+unittest.main()
+"""
+
+
+@pytest.mark.parametrize(("before", "expected"), [("", "a\n"), ("jobs.start()", "real queue")])
+def test_a_script_of_any_name_keeps_its_tests_from_the_queue(url, tmp_path, before, expected):
+    (tmp_path / "checks.py").write_text(IN_A_SCRIPT.format(url=url, before=before))
+    own = ("CACHE_TEST", "PYTEST")
+    environment = {name: it for name, it in os.environ.items() if not name.startswith(own)}
+
+    command = [sys.executable, str(tmp_path / "checks.py")]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+    assert expected in (done.stderr if before else done.stdout)
+    with SyncApp(App(url), worker=False) as jobs:
+        assert {} == jobs.counts()
+
+
 def test_a_backlog_stays_out_of_the_memory_of_a_submitter(url):
     app, echo = load(url)
 
