@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from functools import partial
 from typing import Any  # Django's connections and hooks
 from weakref import WeakValueDictionary
 
@@ -16,6 +15,7 @@ from cache.decorator.plan import Plan
 from cache.decorator.tasks import Work
 from cache.features.loads.uncommitted import hook
 from cache.features.requests import Requests
+from cache.runtime.commit_hooks import on_commit
 from cache.runtime.transactions import CONNECTIONS, Transactions, transactions_of_caller
 from cache.values.keys import Key
 
@@ -48,9 +48,7 @@ class Removals:
 
         def register(connections: Sequence[Any]) -> None:
             for connection in connections:
-                own = partial(repeat)
-                self._hooks.setdefault((id(connection), key), own)
-                connection.on_commit(own)
+                self._hooks.setdefault((id(connection), key), on_commit(connection, repeat))
             if not connections and transactions.thread is not None:
                 repeat()  # The thread was only busy.
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Final
-from weakref import WeakKeyDictionary, ref
+from typing import Any
 
 from cache.durable.runs import Run
 from cache.durable.sync_runs import SyncRun
@@ -13,9 +11,6 @@ from cache.errors import CacheError, UsageError
 from cache.runtime.transactions import after_commits
 
 # Any: the functions that `SyncApp.call` takes.
-
-_THREAD: Final = threading.local()
-"""Has the submits of a thread in their order, for as long as a hook or a handle does."""
 
 
 class Deferred:
@@ -26,8 +21,6 @@ class Deferred:
     ) -> None:
         self._run, self._call = run, call
         self._store: Callable[[], str | None] | None = store
-        self._transactions: Sequence[Any] = ()
-        self._hooks: Sequence[ref[Any]] = ()
 
     def handle(self, *, has_id: bool) -> SyncRun[Any]:
         """Return the handle of the run. With `unique`, only the commit decides which run that is."""
@@ -35,33 +28,16 @@ class Deferred:
 
     def await_commit(self, transactions: Sequence[Any]) -> None:
         """Store the run when these transactions of this thread have committed."""
-        self._transactions, self._hooks = transactions, after_commits(transactions, self._commit)
-        waiting = vars(_THREAD).setdefault("waiting", WeakKeyDictionary())
-        waiting[self] = None
-
-    def _commit(self) -> None:
-        try:
-            self._store_once()
-        except CacheError as error:
-            # Django drops the hooks after one that raises, although their transaction has committed.
-            for other in list(vars(_THREAD)["waiting"]):
-                if other._has_committed:
-                    try:
-                        other._store_once()
-                    except CacheError as later:
-                        error.add_note(f"Run {other._run.id} was not stored either: {later}")
-            raise
-
-    @property
-    def _has_committed(self) -> bool:
-        """Whether its transactions have ended, and still have its hooks. A rollback drops those."""
-        is_open = any(one.in_atomic_block for one in self._transactions)
-        return not is_open and all(hook() is not None for hook in self._hooks)
+        after_commits(transactions, self._store_once)
 
     def _store_once(self) -> None:
         store, self._store = self._store, None
         if store is not None:
-            self._run.id = store() or self._run.id
+            try:
+                self._run.id = store() or self._run.id
+            except CacheError as error:
+                error.add_note(f"The transaction that submits run {self._run.id} has committed.")
+                raise
 
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
         """Act like `SyncApp.call`, once the transaction has committed."""

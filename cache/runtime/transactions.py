@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final  # Any: Django's connections
 from weakref import WeakKeyDictionary, ref
 
+from cache.runtime.commit_hooks import on_commit
 from cache.runtime.threads import running_loop
 
 PATIENCE: Final = 0.1
@@ -101,9 +101,7 @@ def after_commits(connections: Sequence[Any], action: Callable[[], object]) -> l
         if not left:
             action()
 
-    hooks = [partial(count_commit) for _ in connections]
-    for connection, hook in zip(connections, hooks, strict=True):
-        connection.on_commit(hook)
+    hooks = [on_commit(connection, count_commit) for connection in connections]
     if not connections:
         action()
     return [ref(hook) for hook in hooks]

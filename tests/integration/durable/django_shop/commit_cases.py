@@ -63,6 +63,17 @@ class Commits(TransactionTestCase):
                 transaction.set_rollback(True)
         assert (True, False) == (exists("later"), exists(dropped.id))
 
+    def test_a_hook_that_raises_loses_no_submit_and_keeps_its_turn(self):
+        seen = []
+        with pytest.raises(ZeroDivisionError), transaction.atomic():  # noqa: PT012
+            transaction.on_commit(lambda: {}["robust"], robust=True)
+            transaction.on_commit(lambda: seen.append(exists("first")))
+            double.options(key="first").delay(1)
+            transaction.on_commit(lambda: 1 / 0)
+            transaction.on_commit(lambda: seen.append("dropped by Django"))
+            double.options(key="second").delay(2)
+        assert ([False], True, True) == (seen, exists("first"), exists("second"))
+
     def test_arguments_are_checked_at_once(self):
         with transaction.atomic():
             with pytest.raises(TypeError):
