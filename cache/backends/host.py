@@ -15,6 +15,9 @@ from cache.backends.maps import Maps, statement_of
 from cache.backends.opening import SharedOpening
 from cache.errors import require
 from cache.runtime.asyncio_cleanup import anyio_shield
+from cache.runtime.servers import is_in_server
+from cache.runtime.system.machine import IS_POSIX
+from cache.store.addresses import DATABASE
 from cache.store.files import Files
 from cache.store.folder import Place
 from cache.store.policies import LIFETIME_DEFAULT
@@ -23,25 +26,31 @@ from cache.store.store import Store
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
+    from cache.cluster.hosting.port_keeper import PortKeeper
     from cache.cluster.node import Node
     from cache.cluster.parts.host import HostPart
-    from cache.ports.roles import Roles
 
 # ruff: noqa: PLC0415  (a plain cache loads neither stores nor ports, and a short script opens it)
 
 
 class Host(SharedOpening["HostPart"]):
-    """One opening of an application's store, with this process's databases, processors and ports.
+    """One opening of an application's store, with this process's databases and processors.
 
     It opens the files at the first call, or at `start`. Any thread and any event loop may use it.
     With `is_visit`, it only opens a store that exists, and leaves its lifetime alone.
+    With `has_ports`, this is the process that serves the ports, and otherwise it keeps that one running.
 
     Raises:
         ConfigError: the settings need several hosts.
     """
 
     def __init__(
-        self, config: ClusterConfig, *, node: Node | None = None, is_visit: bool = False
+        self,
+        config: ClusterConfig,
+        *,
+        node: Node | None = None,
+        is_visit: bool = False,
+        has_ports: bool = False,
     ) -> None:
         _check(config)
         super().__init__(config, node)
@@ -65,8 +74,13 @@ class Host(SharedOpening["HostPart"]):
             else None,
         )
         self.maps = Maps(self.backend, config)
-        self.roles: Roles | None = None
-        """The ports, from the first call on, if the settings have any."""
+        self.ports: PortKeeper | None = None
+        if (config.resp_bind or config.http_bind) and not (is_visit or has_ports):
+            from cache.cluster.hosting.port_keeper import PortKeeper
+
+            self.ports = PortKeeper(config)
+            if is_in_server():
+                self.ports.keep()
 
     @property
     def is_closed(self) -> bool:
@@ -81,21 +95,19 @@ class Host(SharedOpening["HostPart"]):
     def _on_enter(self) -> None:
         """Start what the settings ask for. This runs at the first call of each process."""
         self._set_up()
-        if self.config.resp_bind or self.config.http_bind:
-            from cache.ports.roles import Roles
-
-            self.roles = self.roles or Roles(self)
-            self.roles.start()
+        if self.ports is not None:
+            self.ports.keep()
 
     async def _begin_flushing(self) -> None:
         await self.maps.begin_flushing()
 
     async def start(self) -> None:
         """Open the files now, so that wrong settings show at once, and begin to flush queued writes."""
+        self.require_open()
+        if self.ports is not None:  # A process with the old settings may hold another `data_dir`.
+            await self.ports.open()
         await self.backend.run(ReadSettings(AT))
         await self.maps.start()
-        if self.roles is not None:
-            await self.roles.wait_for_first_attempt()
 
     def reopen(self) -> None:
         """Accept calls again after `close`."""
@@ -105,12 +117,18 @@ class Host(SharedOpening["HostPart"]):
         """Flush queued writes if their databases take them, and leave the store. Idempotent."""
         with anyio_shield():
             try:
-                if self.roles is not None:
-                    await self.roles.stop()
                 await self._release_part()
                 await self.maps.close(flushes=self.backend.is_running)
             finally:
-                await self.backend.close()
+                await self.leave()
+
+    async def leave(self) -> None:
+        """Close without a flush."""
+        try:
+            await self.backend.close()
+        finally:
+            if self.ports is not None:
+                await self.ports.leave()
 
 
 def _check(config: ClusterConfig) -> None:
@@ -122,6 +140,15 @@ def _check(config: ClusterConfig) -> None:
         "is not for siblings; run `cache node --admit ask`, and connect the workers with client://"
     )
     require(config.admit == "all", "admit", config.admit, rule)
+    for name, command in (
+        ("resp_bind", "cache node --resp-bind"),
+        ("http_bind", "cache dashboard"),
+    ):
+        rule = f"Windows has no process for the ports of siblings; run `{command}` instead"
+        require(IS_POSIX or not getattr(config, name), name, getattr(config, name), rule)
+    for name in config.stores if config.resp_bind else ():
+        rule = "the Redis port's process cannot call this store; serve the port from a `Node` with a `bind`"
+        require(not (name.startswith(DATABASE) and config.stores[name]), "stores", name, rule)
 
 
 def _upgrade(config: ClusterConfig, files: Files, is_first: bool) -> list[Path]:

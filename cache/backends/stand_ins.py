@@ -83,7 +83,11 @@ def stand_in(
     own.mkdir(mode=0o700, parents=True, exist_ok=True)
     name = parts.path.strip("/").replace("/", "-") or "default"
     path = parts.path if parts.netloc == "siblings" else f"/test/{name}"
-    kept = {option: given[option] for option in KEPT if option in given}
+    kept: dict[str, Any] = {option: given[option] for option in KEPT if option in given}
+    if "resp_bind" in given or parts.scheme.startswith(("redis", "valkey")):
+        kept["resp_bind"] = (
+            "127.0.0.1:0"  # It opens only at a `start`, as for `get_redis_connection`.
+        )
     url = SplitResult("cluster", "siblings", path, "", "")
     return url, kept | {"directory": str(own), "data_dir": str(own / "data")}
 

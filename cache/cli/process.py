@@ -34,7 +34,8 @@ class NodeProcess:
     def __init__(
         self, config: ClusterConfig, *, has_workers: bool, as_json: bool, stop_at_eof: bool
     ) -> None:
-        self._post = Post(config) if has_workers and runs_apart(config) else None
+        has_ports = config.is_one_host and (config.resp_bind or config.http_bind)
+        self._post = Post(config) if has_workers and (has_ports or runs_apart(config)) else None
         self._config = config
         self._as_json = as_json
         self._stop_at_eof = stop_at_eof

@@ -30,6 +30,7 @@ from cache.cluster.monitoring.census import take_census
 from cache.cluster.monitoring.reports import Monitoring
 from cache.cluster.placement.coordinator import Coordinator
 from cache.cluster.placement.service import Placement
+from cache.cluster.placement.table import Table
 from cache.cluster.replication.member_store import MemberStore
 from cache.cluster.replication.service import Replication
 from cache.cluster.transport.base import Transport
@@ -43,6 +44,7 @@ from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
 from cache.upgrades.first_cluster import Upgrade
+from cache.upgrades.redis_databases import Gathering
 
 if TYPE_CHECKING:
     from cache.cluster.admission.gate import AdmissionGate
@@ -124,6 +126,7 @@ class Services:
         self.upgrade = Upgrade(
             context.dumps, self.backend, placement, self.replication.replicas, membership, rpc
         )
+        self.gathering = Gathering(self.backend, placement, self.replication)
         self.maps = ClusterMaps(self.backend, config, context.processors, self._filled_maps)
         Errands(self.maps, rpc)
         self.replication.subscribe(lambda _: placement.check_entry())
@@ -235,6 +238,7 @@ class Services:
     async def start(self) -> None:
         """Join the cluster, and return once this member serves, or has had no quorum for `join_timeout`."""
         scope, has_table = self.context.scope, asyncio.Event()
+        self.gathering.begin()
         await self.ports.open_http()
         await self.consensus.open()
         if self.gate is not None:
@@ -245,17 +249,24 @@ class Services:
         if self.gate is not None:
             self.gate.approvals.start(scope)
         self.placement.subscribe(lambda *_: has_table.set())
+        self.placement.subscribe(lambda _, table: self._gather(table))
         self.placement.start(self.replication)
         self.keep_placing()
         scope.spawn(self._hand_on_strays(), name="strays")
         if VISITOR_TAG not in self.context.config.tags:  # It may have come to examine an outage.
             if await self._await_table(has_table):
                 await self.upgrade.run()
+                await self.gathering.wait()
             else:
                 scope.spawn(self._upgrade_after(has_table), name="upgrade")
         scope.spawn(self.backend.known_counts.run(), name="topic_counts")
         await self.maps.start()
         await self.ports.open_resp()
+
+    def _gather(self, table: Table) -> None:
+        task, scope = self._placing.get("gather"), self.context.scope
+        if table.has_strays and (task is None or task.done()) and not scope.is_closed:
+            self._placing["gather"] = scope.spawn(self.gathering.run(), name="gather")
 
     def keep_placing(self) -> None:
         """Start the tasks that a hand-over needs. An event loop that is ending has cancelled them."""

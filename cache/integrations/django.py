@@ -16,13 +16,16 @@ from typing import Any, Final, TypeVar, cast  # Django stores any value, and has
 from urllib.parse import parse_qsl
 
 from asgiref.sync import sync_to_async
+from django.apps import AppConfig
 from django.conf import settings
+from django.core.cache import caches
 from django.core.cache.backends.base import (
     DEFAULT_TIMEOUT,
     BaseCache,
     default_key_func,
     memcache_key_warnings,
 )
+from django.utils.module_loading import import_string
 
 from cache.errors import ConfigError, IndeterminateError, RejectedError, WrongTypeError
 from cache.features.loads import uncommitted
@@ -32,6 +35,7 @@ from cache.integrations.entry_lock import EntryLock
 from cache.integrations.stored import add, incr, load, pack, read, read_many, store, store_many
 from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
+from cache.runtime.servers import is_in_server
 from cache.runtime.transactions import open_transactions
 from cache.sync import SyncCache
 from cache.values.durations import parse_ttl
@@ -80,6 +84,17 @@ def _ignorable(fallback: Callable[[], object] = lambda: None) -> Callable[[Metho
         return cast(Method, call)
 
     return decorate
+
+
+class CacheGrid(AppConfig):
+    """In `INSTALLED_APPS`, it opens the caches when a server loads the site, and not at the first request."""
+
+    name, label, verbose_name = __name__, "cachegrid", "cachegrid"
+
+    def ready(self) -> None:
+        for alias, options in settings.CACHES.items() if is_in_server() else ():
+            if issubclass(import_string(options["BACKEND"]), Cache):
+                caches[alias]
 
 
 class Cache(BaseCache):

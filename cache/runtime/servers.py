@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import traceback
+from pathlib import Path
 from typing import Final
 
 from cache.runtime.system.users import user_id
@@ -11,6 +12,7 @@ from cache.runtime.system.users import user_id
 SERVERS: Final = frozenset(
     {"daphne", "fastapi_cli", "granian", "gunicorn", "hypercorn", "uvicorn", "waitress"}
 )
+DJANGO_SERVERS: Final = ("runserver", "runserver_plus")
 
 
 def will_change_user() -> bool:
@@ -26,4 +28,26 @@ def will_change_user() -> bool:
 def is_in_server() -> bool:
     """Return whether a known server has called the running code. Importing one is not enough."""
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    return "uwsgi" in sys.modules or any(name.partition(".")[0] in SERVERS for name in callers)
+    return _is_whole_process() or any(name.partition(".")[0] in SERVERS for name in callers)
+
+
+def may_be_in_server() -> bool:
+    """Return whether this process has imported a known server. Its threads show no more than that."""
+    return _is_whole_process() or not SERVERS.isdisjoint(sys.modules)
+
+
+def is_django_command() -> bool:
+    """Return whether this process runs a command of `manage.py`, other than a server."""
+    return _django_command() not in (None, *DJANGO_SERVERS)
+
+
+def _is_whole_process() -> bool:
+    return (
+        "uwsgi" in sys.modules or "mod_wsgi" in sys.modules or _django_command() in DJANGO_SERVERS
+    )
+
+
+def _django_command() -> str | None:
+    program = Path(sys.argv[0] if sys.argv else "")
+    is_django = program.name in ("manage.py", "django-admin") or program.match("django/__main__.py")
+    return "".join(sys.argv[1:2]) if is_django else None

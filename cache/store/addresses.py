@@ -14,7 +14,8 @@ SHARD_SHIFT: Final = 40
 IN_SHARD: Final = (1 << SHARD_SHIFT) - 1
 
 TOPICS: Final = "\0topics"
-ONE_FILE: Final = ("resp:", TOPICS)
+DATABASE: Final = "resp:"
+ONE_FILE: Final = (DATABASE, TOPICS)
 """Maps with these prefixes lie in one file. Redis clients mix any keys in a transaction, and a subscriber's
 pattern may match any topic."""
 
@@ -44,17 +45,25 @@ def part_of(name: str, shard: int) -> At:
 
 
 def locate_in_cluster(name: str, key: bytes) -> At:
-    """Return a key's address in a cluster. Keys that one operation may reach together share a slot."""
+    """Return a key's address in a cluster. A map that has one file on a host has one slot there."""
     seed, kept, _ = _hashing(name)
     spot = xxh3_64_intdigest(key, seed) >> 20
-    if kept == IN_SHARD:
-        anchor = b"" if name == TOPICS else _hash_tag(key)
-        spot = xxh3_64_intdigest(anchor, seed) >> 20 & ~IN_SLOT | spot & IN_SLOT
-    return name, key, spot
+    return name, key, spot if kept != IN_SHARD else _slot(seed) << SLOT_SHIFT | spot & IN_SLOT
+
+
+def database_slot(name: str) -> int | None:
+    """Return the slot of all keys of a Redis database, or None for another map."""
+    return _slot(_hashing(name)[0]) if name.startswith(DATABASE) else None
+
+
+def _slot(seed: int) -> int:
+    return xxh3_64_intdigest(b"", seed) >> 20 + SLOT_SHIFT
 
 
 def parts_in_cluster(name: str) -> list[At]:
-    """Return an address in each shard."""
+    """Return an address in each shard that can have keys of the map `name`."""
+    if (slot := database_slot(name)) is not None:
+        return [part_of(name, slot << SLOT_SHIFT >> SHARD_SHIFT)]
     return [part_of(name, shard) for shard in range(SHARDS)]
 
 
@@ -68,13 +77,6 @@ def spans_of(partition: int, count: int) -> list[tuple[int, int]]:
     low, high = (-(-one * SLOTS // count) << SLOT_SHIFT for one in (partition, partition + 1))
     shards = range(low >> SHARD_SHIFT, (high - 1 >> SHARD_SHIFT) + 1)
     return [(max(low, one << SHARD_SHIFT), min(high, one + 1 << SHARD_SHIFT)) for one in shards]
-
-
-def _hash_tag(key: bytes) -> bytes:
-    """Return the key `tag` for `a{tag}b`. Source: Redis cluster specification, hash tags."""
-    if (start := key.find(b"{") + 1) and (end := key.find(b"}", start)) > start:
-        return b"s" + key[start:end]
-    return key
 
 
 @functools.lru_cache(64)

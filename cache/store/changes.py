@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from cache.store.items import Item, Span
 from cache.store.records import LogRow
 
-ENTRY, RECORD, LOG, SWEEP, ITEMS = range(5)
+ENTRY, RECORD, LOG, SWEEP, ITEMS, KEYS = range(6)
 
 Spot = Annotated[int, Meta(ge=0, lt=1 << 44)]
 
@@ -68,10 +68,26 @@ class ItemsChange(_Change, frozen=True, tag=ITEMS):
     cleared: Span | None = None
 
 
-Change = EntryChange | RecordChange | LogChange | Sweep | ItemsChange
+class KeysChange(_Change, frozen=True, tag=KEYS):
+    """All keys that a Redis database has from `spot` to before `end`. A copy removes the others.
 
-_KINDS: Final = (EntryChange, RecordChange, LogChange, Sweep)
-_NUMBERS: Final = {kind: number for number, kind in enumerate(_KINDS)} | {ItemsChange: ENTRY}
+    A database is too large for a list of its marks, so one mark stands for the keys from a spot on.
+    """
+
+    end: int = 1 << 44
+    keys: Sequence[bytes] = ()
+
+
+Change = EntryChange | RecordChange | LogChange | Sweep | ItemsChange | KeysChange
+
+_KINDS: Final[dict[int, type[Change]]] = {
+    ENTRY: EntryChange,
+    RECORD: RecordChange,
+    LOG: LogChange,
+    SWEEP: Sweep,
+    KEYS: KeysChange,
+}
+_NUMBERS: Final = {kind: number for number, kind in _KINDS.items()} | {ItemsChange: ENTRY}
 
 
 def mark_of(change: Change) -> Mark:
@@ -89,6 +105,8 @@ def size_of(change: Change) -> int:
     if type(change) is EntryChange:
         tags = 5 * sum(map(len, change.tags)) if change.tags else 0
         return 64 + len(change.name) + len(change.key) + len(change.value or b"") + tags
+    if isinstance(change, KeysChange):
+        return 64 + sum(map(len, change.keys)) + 2 * len(change.keys)
     if isinstance(change, LogChange):
         return 64 + sum(len(row[3]) + 48 for row in change.rows)
     if isinstance(change, ItemsChange):

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from cache.store.addresses import SHARD_SHIFT, At
+from cache.store.addresses import DATABASE, SHARD_SHIFT, At
 from cache.store.header import READ_MASK, Header
 from cache.store.operation import Operation
 from cache.store.policies import OLDEST
@@ -194,7 +194,8 @@ class Upkeep:
     def _fit_map(self, now: float) -> bool:
         """Do a round for a map that is over the limit of its policy. Return whether another may be due."""
         for name in list(self._uncounted)[:1]:
-            rules, share = self._settings.rules(name), self._settings.share or 1.0
+            rules = self._settings.rules(name)
+            share = 1.0 if name.startswith(DATABASE) else self._settings.share or 1.0
             totals = [self._attempt(Count(part)) or Totals() for part in self._parts(name)]
             entries = sum(one.entries for one in totals) - math.ceil(
                 min(rules.max_entries * share, 1 << 62)

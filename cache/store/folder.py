@@ -121,6 +121,11 @@ class Place:
         found = self.found.with_name(f"{app}.store-cluster{namespace}")
         return replace(self, found=found, kept=self.kept and self.kept.parent / "cluster/store")
 
+    def of_ports(self) -> Place:
+        """Return the place of the process with this store's ports. It has no store of its own."""
+        app, _, namespace = self.found.name.rpartition(".store")
+        return replace(self, found=self.found.with_name(f"{app}.ports{namespace}"), kept=None)
+
     def make_meeting(self) -> None:
         """Create `meeting`, or raise `ConfigError` unless it is private."""
         make_meeting_folder(self.meeting.parent, self.data_dir)

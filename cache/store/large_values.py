@@ -114,8 +114,11 @@ class LargeValues:
                 seed, checksum = draft.seed, draft.checksum
             else:
                 checksum = _write(path, os.O_CREAT, value, seed)
-        except FileNotFoundError:
-            raise DamagedError("its folder of large values is gone") from None
+        except (
+            FileNotFoundError
+        ):  # Archives may omit an empty folder. A reader notices a lost file.
+            Path(self._folder).mkdir(0o700, exist_ok=True)
+            raise BusyError("a folder of large values was missing") from None
         self._run(_COUNT, (len(value) + BLOCK_BYTES,))
         return REFERENCE.pack(REFERS, number, len(value), seed, checksum), len(value) + BLOCK_BYTES
 

@@ -14,10 +14,20 @@ from typing import Any, Final, Protocol, TypeVar
 import apsw
 from msgspec.msgpack import decode, encode
 
-from cache.store.addresses import IN_SHARD, IN_SLOT, SHARD_SHIFT, SLOT_SHIFT, At, spans_of
+from cache.store.addresses import (
+    DATABASE,
+    IN_SHARD,
+    IN_SLOT,
+    SHARD_SHIFT,
+    SLOT_SHIFT,
+    At,
+    database_slot,
+    spans_of,
+)
 from cache.store.changes import (
     ENTRY,
     ITEMS,
+    KEYS,
     LOG,
     NO_PLACE,
     RECORD,
@@ -25,6 +35,7 @@ from cache.store.changes import (
     Change,
     EntryChange,
     ItemsChange,
+    KeysChange,
     LogChange,
     Mark,
     RecordChange,
@@ -43,7 +54,7 @@ from cache.store.rows import (
     Rows,
     Totals,
 )
-from cache.store.schema import MAP_SHIFT, PROBE_BITS, member_schema, weight
+from cache.store.schema import MAP_SHIFT, PROBE_BITS, PROBES, member_schema, weight
 from cache.values.codec import is_collection
 
 # ruff: noqa: S608  (statements contain only our own constants, and values are bound)
@@ -73,6 +84,8 @@ class Holdings(Protocol):
     """Returns whether a caller is connected, or was a moment ago."""
     has_copies: Callable[[int], bool]
     """Returns whether another process may have a copy of the key at a spot."""
+    databases: set[str]
+    """The Redis databases that the store may have."""
 
     def before_change(self, partition: int) -> None:
         """Note that a partition's rows are about to run ahead of its log."""
@@ -104,6 +117,7 @@ class MemberRows(Rows):
         self.is_present = lambda caller: holdings.is_present(caller)  # noqa: PLW0108  # It is set later.
         self._is_here = self.is_alive
         self.is_alive = self._may_be_alive
+        holdings.databases.update(self.databases())
 
     @property
     def caller(self) -> int:
@@ -117,6 +131,15 @@ class MemberRows(Rows):
     def _may_be_alive(self, holder: int) -> bool:
         """Only a lease ends the claim of a caller, because nobody here can know that it has died."""
         return bool(self.operation.at[0]) or self._is_here(holder)
+
+    def _map(self, name: str) -> MapRow:
+        if name.startswith(DATABASE):
+            self._holdings.databases.add(name)
+        return super()._map(name)
+
+    def databases(self) -> list[str]:
+        """Return the Redis databases of this shard."""
+        return self._column("select name from maps where name glob ?", (f"{DATABASE}*",))
 
     def _partition(self, spot: int) -> int:
         return (spot >> SLOT_SHIFT) * self._holdings.count >> 16
@@ -163,6 +186,10 @@ class MemberRows(Rows):
         own = self._sums(None)[1] + pinned * (settings.budget or 0) // settings.limit
         return int(own * factor), pinned
 
+    def counted_bytes(self, name: str) -> int:
+        """Return what a map takes of the limit, whether this member owns it or not."""
+        return int(super().totals_of(name).bytes * self._weigh()[2])
+
     def sample(self, name: str, share: float, limit: int) -> list[tuple[int, int, int, float]]:
         scope, found = self._scope(), list[tuple[int, int, int, float]]()
         spans = [self._ids(name, one[0]) for one in self.shares(name) if one[0] in scope]
@@ -185,8 +212,11 @@ class MemberRows(Rows):
         return spans[self._shard - (spans[0][0] >> SHARD_SHIFT)]
 
     def _ids(self, name: str, partition: int) -> tuple[int, int]:
-        first, (low, high) = (self._number(name) or 0) << MAP_SHIFT, self._span(partition)
-        return first + (low - self._base << PROBE_BITS), first + (high - self._base << PROBE_BITS)
+        low, high = self._span(partition)
+        return self._id_at(name, low), self._id_at(name, high)
+
+    def _id_at(self, name: str, spot: int) -> int:
+        return ((self._number(name) or 0) << MAP_SHIFT) + (spot - self._base << PROBE_BITS)
 
     # -- noting changes ------------------------------------------------------------------------
 
@@ -255,18 +285,14 @@ class MemberRows(Rows):
 
     # -- copies --------------------------------------------------------------------------------
 
-    def marks(self, partition: int) -> list[Mark]:
-        """Return the names of a partition's replicated rows in this shard."""
+    def marks(self, partition: int, *, is_brief: bool) -> list[Mark]:
+        """Return the names of a partition's replicated rows here. `KeysChange` explains `is_brief`."""
         marks: list[Mark] = []
-        query = (
-            "select name from maps, shares where number = map and partition = ? and shares.count"
-        )
-        for (name,) in self.run(query, (partition,)).fetchall():
-            marks += self.run(
-                f"select {ENTRY}, ?, key, id >> {PROBE_BITS} & {IN_SHARD} | ? from entries"
-                " where id >= ? and id < ?",
-                (name, self._base, *self._ids(name, partition)),
-            ).fetchall()
+        for name in self._maps_in(partition):
+            home = self._home(name, partition) if is_brief else None
+            marks += self.entry_marks(name, partition, has_slot=home is None)
+            if home is not None:
+                marks.append((KEYS, name, b"", home))
         others = self.run(
             f"select {RECORD}, space, key, spot from records where spot >= ?1 and spot < ?2 union"
             f" select {LOG}, name, x'', spot from logs where spot >= ?1 and spot < ?2",
@@ -274,19 +300,52 @@ class MemberRows(Rows):
         ).fetchall()
         return marks + [one for one in others if not one[1].startswith(OWN)]
 
+    def _home(self, name: str, partition: int) -> int | None:
+        """Return the first spot of a Redis database, if that lies in a partition and in this shard."""
+        low, high = self._span(partition)
+        slot = database_slot(name)
+        return slot << SLOT_SHIFT if slot is not None and low <= slot << SLOT_SHIFT < high else None
+
+    def _maps_in(self, partition: int) -> list[str]:
+        query = (
+            "select name from maps, shares where number = map and partition = ? and shares.count"
+        )
+        return self._column(query, (partition,))
+
+    def entry_marks(
+        self, name: str, partition: int, limit: int = -1, *, has_slot: bool
+    ) -> list[Mark]:
+        """Return the names of a map's entries. Without `has_slot`, leave out the slot of a Redis database."""
+        low, high = self._ids(name, partition)
+        spans = [(low, high)]
+        if not has_slot and (slot := database_slot(name)) is not None:
+            start, end = (self._id_at(name, one << SLOT_SHIFT) for one in (slot, slot + 1))
+            spans = [(low, min(high, start)), (max(low, end), high)]
+        query = (
+            f"select {ENTRY}, ?, key, id >> {PROBE_BITS} & {IN_SHARD} | ? from entries"
+            " where id >= ? and id < ? limit ?"
+        )
+        return [
+            one
+            for span in spans
+            for one in self.run(query, (name, self._base, *span, limit)).fetchall()
+        ]
+
     def end_loads_in(self, partition: int) -> None:
         """Take from a partition's running loads the right to store, because its owner changes."""
         query = f"delete from records where spot >= ? and spot < ? and space glob '{LOADS}*'"
         self.run(query, self._span(partition))
 
-    def drop(self, partition: int) -> list[RecordChange]:
-        """Remove a partition's rows in this shard, without an event. Return its writes for databases."""
+    def drop(self, partition: int, limit: int | None) -> list[RecordChange]:
+        """Remove a partition's rows in this shard, without an event. Return its writes for databases.
+
+        `limit` bounds the entries that it removes of each Redis database.
+        """
         span = self._span(partition)
-        query = (
-            "select name from maps, shares where number = map and partition = ? and shares.count"
-        )
-        for (name,) in self.run(query, (partition,)).fetchall():
+        for name in self._maps_in(partition):
             ids = self._ids(name, partition)
+            if limit is not None and self._home(name, partition) is not None:
+                ids = ids[0], self._id_after(ids, limit)
             query = "select id, terms from entries where id >= ? and id < ? and length(terms)"
             for id_, terms in self.run(query, ids).fetchall():
                 self._drop_terms(self._map(name), id_, decode(terms))
@@ -309,6 +368,12 @@ class MemberRows(Rows):
             RecordChange(*row) for row in self.run(query, span).fetchall() if row[5] is not None
         ]
 
+    def _id_after(self, ids: tuple[int, int], count: int) -> int:
+        """Return where a span of ids ends that has about `count` entries, and all keys of their spots."""
+        query = "select id from entries where id >= ? and id < ? limit 1 offset ?"
+        beyond = self.run(query, (*ids, count)).get
+        return ids[1] if beyond is None else int(beyond | PROBES - 1) + 1
+
     def export(self, mark: Mark) -> Iterator[Change | Mark]:
         """Yield a row as it is now. For a long log or collection, yield a page, and the mark of the rest."""
         kind, name, key, spot = mark
@@ -324,6 +389,8 @@ class MemberRows(Rows):
             yield RecordChange(
                 name, key, spot, *next(iter(self.run(query, (name, key)).fetchall()), ())
             )
+        elif kind == KEYS:
+            yield from self._export_keys(name, spot)
         elif kind == SWEEP:
             yield absence_of(mark)
         else:
@@ -331,6 +398,18 @@ class MemberRows(Rows):
             yield change
             if change.rows and change.rows[-1][0] != change.last:
                 yield LOG, name, change.rows[-1][0], spot
+
+    def _export_keys(self, name: str, first: int) -> Iterator[Change | Mark]:
+        """A key that arrives after its page reaches the replica as a record."""
+        low, last = self._id_at(name, first), (first | IN_SLOT) + 1
+        high = self._id_after((low, self._id_at(name, last)), LOG_PAGE)
+        end = first + (high - low >> PROBE_BITS)
+        query = "select key, id from entries where id >= ? and id < ?"
+        found = self.run(query, (low, high)).fetchall()
+        yield KeysChange(name, b"", first, end, [key for key, _ in found])
+        if end < last:
+            yield KEYS, name, b"", end
+        yield from ((ENTRY, name, key, self._spot(id_)) for key, id_ in found)
 
     def _export_entry(self, at: At) -> EntryChange:
         if (one := self.find(at)) is None:
@@ -360,6 +439,8 @@ class MemberRows(Rows):
                     self.logs.take(change)
                 elif isinstance(change, ItemsChange):
                     self._take_items(change)
+                elif isinstance(change, KeysChange):
+                    self._take_keys(change, now)
         finally:
             self._is_copying = False
         if not is_copy:
@@ -374,6 +455,15 @@ class MemberRows(Rows):
         self._holdings.before_change(self._partition(change.spot))
         at = change.name, change.key, change.spot
         return Rows.put_plain(self, at, change.value, change.expiry, now, change.version)
+
+    def _take_keys(self, change: KeysChange, now: float) -> None:
+        name, kept = change.name, set(change.keys)
+        low = self._id_at(name, change.spot)
+        end = self._id_at(name, min(change.end, (change.spot | IN_SLOT) + 1))
+        while self._number(name) is not None and low < end:
+            span = low, (low := self._id_after((low, end), LOG_PAGE))
+            found = self._select("id >= ? and id < ?", span, with_values=False)
+            self.remove_each(name, [one for one in found if one.key not in kept], "removed", now)
 
     def _take_items(self, change: ItemsChange) -> None:
         at = change.name, change.key, change.spot

@@ -472,8 +472,8 @@ class Store:
             raise kind(f"the cache's folder cannot be used: {error}") from error
         life.state_lifetime(place)
         self._user = user_id()
-        atexit.unregister(self._close_at_exit)
-        atexit.register(self._close_at_exit)
+        atexit.unregister(self.rest)
+        atexit.register(self.rest)  # Most applications never close their cache.
         self.files = self._new_files(life, life.origin)
         self._settings_seen = -1
         return self.files
@@ -543,8 +543,8 @@ class Store:
         else:
             files.life.close()
 
-    def _close_at_exit(self) -> None:
-        """Start the store's lifetime, and seal it, because most applications never close their cache."""
+    def rest(self) -> None:
+        """Close the files until the next call. As the last process, start their lifetime, and seal them."""
         if not self._thread.is_inside and self.files.pid == os.getpid():
             with self._opening:
                 self._publish(*self._users)

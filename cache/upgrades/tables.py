@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.placement.table import Assignment, MemberEntry, Table, TableVoter
+from cache.store.addresses import DATABASE
 
 FILE: Final = "table-1"
 
@@ -88,7 +89,9 @@ def _voter(seat: _Seat) -> TableVoter:
 
 
 def _seat(old: _Seat) -> MemberEntry:
-    return MemberEntry(**{name: getattr(old, name) for name in MemberEntry.__struct_fields__})
+    """Return an entry. Until its member reports, it may have keys of any Redis database."""
+    names = set(MemberEntry.__struct_fields__) & set(_Seat.__struct_fields__)
+    return MemberEntry(**{name: getattr(old, name) for name in names}, strays=((DATABASE, 0),))
 
 
 def _row(old: _Row) -> Assignment:

@@ -38,7 +38,7 @@ class Blocking:
 
     semaphore = threading.Semaphore
 
-    def pool(self, place: Place, target: Target, timeout: float, **arguments: Any) -> Pool:
+    def pool(self, place: Place, target: Target, timeout: float | None, **arguments: Any) -> Pool:
         """Return an empty pool. `timeout` limits each wait of its sockets."""
         return _pool(redis, place, target, timeout, arguments)
 

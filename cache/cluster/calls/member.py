@@ -29,9 +29,11 @@ from cache.cluster.wire.messages import Done
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, ClosedError, NoQuorumError, UnavailableError
 from cache.runtime.clock import Clock
+from cache.store.addresses import DATABASE
 from cache.store.operation import Operation
 from cache.store.policies import Rules
 from cache.store.rows import Totals
+from cache.values.entries import UNKNOWN
 from cache.values.keys import Key
 
 R = TypeVar("R")
@@ -58,7 +60,7 @@ class MemberBackend(ClusterBackend):
         self._rpc = rpc
         self._guard = guard
         self._server = server
-        self._is_prompt = False
+        self._is_prompt = self._has_strays = False
         self._lines = LoopLines(rpc, (rpc.address, server.handlers))
         self._member_store = member_store
         self.copies: Copies = Copies(
@@ -78,7 +80,7 @@ class MemberBackend(ClusterBackend):
         return self._placement.member
 
     def _on_table(self, old: Table, new: Table) -> None:
-        addresses = new.addresses
+        addresses, self._has_strays = new.addresses, new.has_strays
         routes = Routes(
             new.id,
             dict(addresses),
@@ -155,11 +157,17 @@ class MemberBackend(ClusterBackend):
     def peek(self, name: str, key: Key) -> bytes | None:
         """Return the value of a key that this member owns or has a copy of, or `UNKNOWN`."""
         self._check()
-        return self.copies.peek(name, key)
+        return (
+            UNKNOWN
+            if self._has_strays and name.startswith(DATABASE)
+            else self.copies.peek(name, key)
+        )
 
     def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
         """Return `peek` of each key."""
         self._check()
+        if self._has_strays and name.startswith(DATABASE):
+            return [UNKNOWN] * len(keys)
         return self.copies.peek_many(name, keys)
 
     def totals_here(self, name: str) -> Totals:

@@ -19,6 +19,7 @@ from cache.features.topics import plain, reliable
 from cache.store import eviction
 from cache.store.operation import Operation, R
 from cache.upgrades import operations as upgrades
+from cache.upgrades.redis_databases import Gather
 
 CallerOperation = (
     (entries.Get | entries.Renew | entries.Touch | entries.Forget | entries.Put | entries.PutIf)
@@ -34,7 +35,7 @@ CallerOperation = (
     | (stores.Stage | stores.StageInMemory | stores.Adopt | stores.ReadPending | stores.Finish)
     | (stores.Abort | stores.Postpone | stores.CountPending | stores.Take)
     | (resp.RunCommands | resp.ReadCommands | resp.RemoveCommands)
-    | (upgrades.Import | upgrades.QueueLate)
+    | (upgrades.Import | upgrades.QueueLate | Gather)
     | CollectionOperation
 )
 

@@ -11,7 +11,14 @@ from msgspec.msgpack import encode
 
 from cache.cluster.calls.messages import Routes, WireKey
 from cache.cluster.ids import Address
-from cache.store.addresses import SHARD_SHIFT, At, locate_in_cluster, partition_of
+from cache.store.addresses import (
+    SHARD_SHIFT,
+    SLOT_SHIFT,
+    At,
+    database_slot,
+    locate_in_cluster,
+    partition_of,
+)
 from cache.store.header import READ_MASK
 from cache.store.member_rows import scope_of
 from cache.values.codec import check_key, encode_key
@@ -79,6 +86,9 @@ class Router:
         """Return the narrowed parts that together reach the keys of a part."""
         name, part, spot = at
         shard = spot >> SHARD_SHIFT
+        if (slot := database_slot(name)) is not None:
+            partition = partition_of(slot << SLOT_SHIFT, len(self.routes.owners))
+            return [(name, encode((self.routes.epoch, [partition])), spot)]
         if (scopes := self._splits.get((part, shard))) is None:
             if len(self._splits) > SPLITS_MAX:
                 self._splits = {}

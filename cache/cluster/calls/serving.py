@@ -52,12 +52,13 @@ from cache.errors import (
 from cache.features.entries.operations import Put, Remove
 from cache.runtime.clock import Clock
 from cache.runtime.logs import GuardedLogger
-from cache.store.addresses import SHARD_SHIFT, SLOT_SHIFT, partition_of
+from cache.store.addresses import DATABASE, SHARD_SHIFT, SLOT_SHIFT, partition_of
 from cache.store.header import STAMP_SHIFT
 from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
 from cache.store.store import without_store
 from cache.upgrades.operations import Import
+from cache.upgrades.redis_databases import Gather, refusal_of
 from cache.values.codec import decode_key
 from cache.values.entries import UNKNOWN
 from cache.values.keys import Key
@@ -118,6 +119,8 @@ class Server:
             message.keys
         ):
             return Values([MOVED] * len(message.keys))
+        if self._placement.table.has_strays and message.map.startswith(DATABASE):
+            return Values([SLOW] * len(message.keys))
         keys: list[Any] = message.keys  # Any: a `Key` from here on
         if tuple in map(type, keys):
             keys = [key if type(key) is str else decode_key(key[0]) for key in keys]
@@ -297,6 +300,12 @@ class Server:
             raise NoQuorumError(refusal)
         if self._member_store.is_held != (type(operation) is Import):
             return None
+        if (is_gather := type(operation) is Gather) or name.startswith(DATABASE):
+            table = self._placement.table
+            if table.has_strays and (too_large := refusal_of(table)) is not None:
+                raise too_large
+            if table.has_strays != is_gather:
+                return None
         if operation.is_edit and name in self._placement.table.backed:
             raise without_store(name)
         touched = []

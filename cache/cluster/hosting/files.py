@@ -3,6 +3,7 @@
     member.lock       locked by the member while its process lives
     member.json       the `Card`, locked by the process that has written it
     member.retire     the id of a member that is asked to make way for a successor
+    member.rest       asks the process of a host's ports to leave the store until it needs that again
     workers-DIGEST    locked, shared, by each worker that has those settings
     member.pipe, member.log, member.stderr    see `logs.py`
 
@@ -31,6 +32,7 @@ logger = GuardedLogger(__name__)
 LOCK: Final = "member.lock"
 CARD: Final = "member.json"
 RETIRE: Final = "member.retire"
+REST: Final = "member.rest"
 STDERR: Final = "member.stderr"
 WORKERS: Final = "workers-"
 
@@ -133,23 +135,41 @@ class MemberFiles:
             return (self.folder / RETIRE).read_text() == card.id
         return False
 
+    def ask_to_rest(self) -> None:
+        """Ask the process of a host's ports to leave the store, until `note_rested`."""
+        (self.folder / REST).touch(0o600)
+
+    def must_rest(self) -> bool:
+        """Return whether `ask_to_rest` has had no answer."""
+        return (self.folder / REST).exists()
+
+    def note_rested(self) -> None:
+        """Answer `ask_to_rest`."""
+        (self.folder / REST).unlink(missing_ok=True)
+
+    def end_unless_used(self) -> bool:
+        """End the process unless workers or an operator keep it. Return whether none runs now."""
+        deadline = time.monotonic() + RETIRE_PATIENCE
+        while self.has_workers() or self.is_running():
+            card = self.running_card()
+            if self.has_workers() or (card and card.is_supervised) or time.monotonic() > deadline:
+                return False
+            if card is not None:
+                self.ask_to_retire(card)
+            time.sleep(RETIRE_POLL_INTERVAL)
+        return True
+
     def yield_to_one_host(self) -> None:
         """End a member without workers and drop its store, because this name now runs without `peers`.
 
         Raises:
             ConfigError: the member is in use, or has writes that their database lacks.
         """
-        deadline = time.monotonic() + RETIRE_PATIENCE
-        while self.has_workers() or self.is_running():
-            card = self.running_card()
-            if self.has_workers() or (card and card.is_supervised) or time.monotonic() > deadline:
-                raise ConfigError(
-                    f"processes with peers= serve this name from the store in {self.folder}, and would"
-                    " not see this one's writes. Give all processes the same URL, or stop those first"
-                )
-            if card is not None:
-                self.ask_to_retire(card)
-            time.sleep(RETIRE_POLL_INTERVAL)
+        if not self.end_unless_used():
+            raise ConfigError(
+                f"processes with peers= serve this name from the store in {self.folder}, and would"
+                " not see this one's writes. Give all processes the same URL, or stop those first"
+            )
         for home in self.place.homes():
             require_flushed(home, "removing peers")
         for home in self.place.homes():

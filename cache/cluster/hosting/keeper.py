@@ -71,7 +71,7 @@ class MemberKeeper:
         self._card: Card | None = None
         self._came_at = self._launched_at = -math.inf
         self._reported = self._retiring = ""
-        watch(self, MemberKeeper._forked)
+        watch(self, type(self)._forked)
 
     def _forked(self) -> None:
         self._seating = threading.RLock()
@@ -94,9 +94,14 @@ class MemberKeeper:
         with suppress(CacheError, OSError):  # The first call reports it.
             card = self.files.card()
             if (card.state != "drained" and not card.is_supervised) if card else is_in_server():
-                self._sit()
-                if not self.files.is_running():
-                    self._launch()
+                self._run_one()
+
+    def _run_one(self) -> None:
+        """Count as a worker, and start a process unless one runs."""
+        with suppress(CacheError, OSError):  # `reach` reports it.
+            self._sit()
+            if not self.files.is_running():
+                self._launch()
 
     async def reach(self, *, until_serving: bool = False) -> Card:
         """Start the member if necessary, and wait for its start: to its end, or for `operation_timeout`.

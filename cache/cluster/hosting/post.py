@@ -82,6 +82,11 @@ class Post:
         config = self._config
         check_quorums(config)
         await self._take_lock()
+        if config.is_one_host:
+            from cache.ports.host import PortsPart  # noqa: PLC0415  # It lies above this layer.
+
+            node = Node(part=PortsPart(config, self.files, lambda: self.tell_serving(node)))
+            return node
         dumps = None
         if isinstance(siblings := config.discovery, Siblings):
             if config.peers and config.secret is None:
@@ -191,6 +196,7 @@ def _end_one_host(siblings: Siblings, config: ClusterConfig) -> None:
     """Drop the store that this name has on one host, which would bring back old values without `peers`."""
     kept = config.dump_dir or config.data_dir
     place = stores.Place.of(siblings.app, siblings.directory, kept, math.inf)
+    MemberFiles(place.of_ports()).end_unless_used()
     for home in place.homes():
         if stores.is_in_use(home):
             raise ConfigError(

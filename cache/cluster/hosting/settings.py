@@ -50,10 +50,13 @@ def name_of_app(config: ClusterConfig) -> str:
 
 
 def store_place(config: ClusterConfig) -> Place:
-    """Return the place of the member's store. It is not that of the same name on one host."""
+    """Return the place of the member's store. On one host, it has only the files of the ports' process."""
     directory = config.discovery.directory if isinstance(config.discovery, Siblings) else None
     kept = config.dump_dir or config.data_dir
-    place = Place.of(name_of_app(config), directory, kept, config.dump_lifetime).of_member()
+    place = Place.of(name_of_app(config), directory, kept, config.dump_lifetime)
+    if config.is_one_host:
+        return place.of_ports()
+    place = place.of_member()
     if place.kept is not None and not isinstance(config.discovery, Siblings):
         # The members of several ports may share a `dump_dir`, but each has its own `data_dir`.
         place = place if config.dump_dir else replace(place, kept=Path(str(kept), "store"))

@@ -52,15 +52,13 @@ class HostPart(SharedPart["HostLog"]):
 
     @property
     def resp_address(self) -> Address | None:
-        return self._address_of("resp")
+        card = self._host.ports and self._host.ports.card
+        return card.resp_address if card else None
 
     @property
     def http_address(self) -> Address | None:
-        return self._address_of("http")
-
-    def _address_of(self, role: str) -> Address | None:
-        address = self._host.roles and self._host.roles.addresses.get(role)
-        return Address(address) if address else None
+        card = self._host.ports and self._host.ports.card
+        return card.http_address if card else None
 
     def _life(self) -> Life:
         """Open the store, or raise what a call would."""
@@ -71,9 +69,7 @@ class HostPart(SharedPart["HostLog"]):
 
     async def abort(self) -> None:
         try:
-            if self._host.roles is not None:
-                await self._host.roles.stop()
-            await self._host.backend.close()
+            await self._host.leave()
         finally:
             await self.close()
 

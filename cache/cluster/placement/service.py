@@ -116,6 +116,7 @@ class Placement:
         self._wished_at = math.inf
         self.is_started = False
         self.has_dumps = False
+        self.strays: Callable[[], tuple[tuple[str, int], ...]] = tuple
         self.needs_round_since = math.inf
         self.need = asyncio.Event()
         """Set when `needs_round_since` has changed."""
@@ -245,6 +246,7 @@ class Placement:
             is_kept=kept.is_kept,
             is_draining=self.wish == "drain",
             has_dumps=self.has_dumps,
+            strays=self.strays(),
             stores=tuple(
                 (name, one.read) for name, one in self._config.stores.items() if one is not None
             ),

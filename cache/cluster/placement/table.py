@@ -49,6 +49,10 @@ class MemberEntry(Struct, frozen=True, array_like=True):
     """The maps whose `MapStore` it has, each with whether that loads missing keys."""
     backed: tuple[str, ...] = ()
     """The maps that it or its workers write to a database."""
+    databases: tuple[tuple[Number, Number], ...] = ()
+    """Its partitions with large Redis databases, each with their bytes; see `budgets.py`."""
+    strays: tuple[tuple[str, Number], ...] = ()
+    """The Redis databases that it has from an older release; see `cache.upgrades.redis_databases`."""
 
 
 class TableVoter(Struct, frozen=True, array_like=True):
@@ -153,6 +157,15 @@ class Table(Struct, frozen=True, array_like=True, dict=True):
     def backed(self) -> frozenset[str]:
         """The maps that no caller may change without their database."""
         return frozenset(name for entry in self.member_entries for name in entry.backed)
+
+    @cached_property
+    def has_strays(self) -> bool:
+        """Whether a member that serves, or may return to do so, has `MemberEntry.strays`."""
+        having = {entry.id for entry in self.member_entries if entry.strays}
+        return bool(having) and (
+            not having.isdisjoint(self.present)
+            or any(having.intersection(one.replicas) for one in self.assignments)
+        )
 
     @cached_property
     def data_members(self) -> tuple[MemberEntry, ...]:

@@ -18,7 +18,7 @@ from cache.cluster.replication.replicas import PartitionCopy, Replicas
 from cache.cluster.transport.rpc import Peer
 from cache.cluster.wire.messages import exact_decoder
 from cache.errors import NotOwnerError, RemoteProtocolError
-from cache.store.changes import SWEEP, Change, absence_of, mark_of
+from cache.store.changes import KEYS, SWEEP, Change, absence_of, mark_of
 
 _decode = exact_decoder(list[Item], "a list of records")
 
@@ -140,7 +140,11 @@ class Backup:
             changes.clear()
             history.lose_place(now)
             self._replicas.save(replica)
-            replica.doomed = set(self._replicas.marks(item.partition) if item.is_whole else ())
+            held = self._replicas.marks(item.partition, is_brief=True) if item.is_whole else []
+            replica.doomed = {mark for mark in held if mark[0] != KEYS}
+            # At the end of the copy, a database that the owner lacks now may have new keys.
+            gone = (mark for mark in held if mark[0] == KEYS and mark[1] not in item.databases)
+            changes += map(absence_of, gone)
         changes += item.changes
         if replica.doomed is not None:
             replica.doomed.difference_update(map(mark_of, item.changes))

@@ -31,6 +31,7 @@ from cache.cluster.transport.callbacks import Receiver
 from cache.cluster.transport.rpc import RpcEndpoint
 from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
+from cache.store.changes import KEYS
 
 PIECE_BYTES_MIN: Final = 4 << 10
 PIECE_BYTES_MAX: Final = 2 << 20
@@ -96,6 +97,12 @@ class BackupFeed:
         self._retry: asyncio.TimerHandle | None = None
         self._rest: asyncio.TimerHandle | None = None
 
+    @property
+    def blocks_since(self) -> float:
+        """The store's time since which the writes of a Redis database wait for its whole copy."""
+        blocking = (one for one in self._copying if one.is_required and one.is_live)
+        return min((one.long_copy_since for one in blocking), default=math.inf)
+
     def add(self, link: BackupLink) -> None:
         """Begin, or begin again, to bring a replica up to date."""
         link.is_live = link.is_complete = False
@@ -157,16 +164,22 @@ class BackupFeed:
             link = next((one for one in self._copying if one.is_required or not is_urgent), None)
             if link is None:
                 return
-            owned = link.owned
+            owned, databases = link.owned, list[str]()
             if not link.is_live:
                 link.is_live = True
                 missing = owned.history.missed_at(link.position)
                 link.is_whole = missing is None
-                link.missing = self._replicas.marks(owned.partition) if missing is None else missing
+                if missing is None:
+                    missing = self._replicas.marks(owned.partition, is_brief=True)
+                    databases = [name for kind, name, *_ in missing if kind == KEYS]
+                link.missing = missing
+                link.long_copy_since = self._now() if databases else math.inf
             changes = self._replicas.export(link.missing, room, self._piece_bytes)
             self._replicas.copied += len(changes)
             snapshot = None if link.missing else owned.history.export()
-            self._queue.append((link, Copy(owned.partition, link.is_whole, changes, snapshot)))
+            self._queue.append(
+                (link, Copy(owned.partition, link.is_whole, changes, snapshot, databases))
+            )
             if snapshot is None:
                 return
             del self._copying[link]

@@ -79,6 +79,7 @@ class MemberStore:
         self.cells = Cells(self.store.files.header)
         self.tally = Tally()
         self.owned: Collection[int] = ()
+        self.databases: set[str] = set()
         self.caller = 0
         self.is_present: Callable[[int], bool] = lambda _: True
         self.has_copies: Callable[[int], bool] = lambda _: False

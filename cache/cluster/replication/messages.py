@@ -67,6 +67,8 @@ class Copy(WireMessage, frozen=True, tag=2):
     changes: list[Change]
     snapshot: LogSnapshot | None = None
     """Set in the last step."""
+    databases: list[str] = []  # noqa: RUF012
+    """In the first step of a whole copy: the Redis databases that it will name."""
 
 
 Item = Open | Record | Copy

@@ -37,6 +37,7 @@ class BackupLink:
         "is_live",
         "is_required",
         "is_whole",
+        "long_copy_since",
         "missing",
         "needs",
         "owned",
@@ -53,6 +54,7 @@ class BackupLink:
         self.needs = 0
         """The last record that may have been confirmed without it."""
         self.position: Position
+        self.long_copy_since = math.inf
         self.missing: list[Mark] = []
 
 

@@ -303,7 +303,10 @@ class Owner:
         return [
             member
             for member, feed in self.feeds.items()
-            if (min(feed.waits_since, feed.fails_since) < since or member in silent)
+            if (
+                min(feed.waits_since, feed.fails_since, feed.blocks_since) < since
+                or member in silent
+            )
             and any(one.is_required for one in feed.links)
         ]
 

@@ -46,10 +46,11 @@ class ListRows(Operation[list[Mark]], frozen=True):
     """Returns the names of a partition's rows."""
 
     partition: int
+    is_brief: bool
     writes = False
 
     def apply(self, rows: Rows, now: float) -> list[Mark]:
-        return cast(MemberRows, rows).marks(self.partition)
+        return cast(MemberRows, rows).marks(self.partition, is_brief=self.is_brief)
 
 
 class ExportRows(Operation[tuple[list[Change], list[Mark]]], frozen=True):
@@ -57,6 +58,7 @@ class ExportRows(Operation[tuple[list[Change], list[Mark]]], frozen=True):
 
     marks: list[Mark]
     bytes_max: int
+    count_max: int
     writes = False
 
     def apply(self, rows: Rows, now: float) -> tuple[list[Change], list[Mark]]:
@@ -64,6 +66,7 @@ class ExportRows(Operation[tuple[list[Change], list[Mark]]], frozen=True):
         while (
             left
             and size < self.bytes_max
+            and len(changes) < self.count_max
             and left[-1][3] >> SHARD_SHIFT == self.at[2] >> SHARD_SHIFT
         ):
             for found in cast(MemberRows, rows).export(left.pop()):
@@ -79,10 +82,12 @@ class DropRows(Operation[list[RecordChange]], frozen=True):
     """Removes partitions, and returns their writes for databases."""
 
     partitions: list[int]
+    limit: int | None
     removes = True
 
     def apply(self, rows: Rows, now: float) -> list[RecordChange]:
-        return [found for one in self.partitions for found in cast(MemberRows, rows).drop(one)]
+        own = cast(MemberRows, rows)
+        return [found for one in self.partitions for found in own.drop(one, self.limit)]
 
 
 class EndLoads(Operation[bool], frozen=True):
@@ -120,3 +125,12 @@ class CountShares(Operation[list[tuple[int, int, int]]], frozen=True):
 
     def apply(self, rows: Rows, now: float) -> list[tuple[int, int, int]]:
         return cast(MemberRows, rows).shares(self.at[0] or None)
+
+
+class WeighMap(Operation[int], frozen=True):
+    """Returns what a map takes of the limit in a shard."""
+
+    writes = False
+
+    def apply(self, rows: Rows, now: float) -> int:
+        return cast(MemberRows, rows).counted_bytes(self.at[0])

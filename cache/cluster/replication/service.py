@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from random import Random
@@ -13,6 +12,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from cache.cluster.config import ClusterConfig
+from cache.cluster.placement.budgets import Sizes, budget_of, sizes_to_state
 from cache.cluster.placement.messages import Report
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table
@@ -28,9 +28,16 @@ from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CacheError
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
+from cache.store.addresses import parts_in_cluster
 from cache.store.changes import RecordChange
 
 SWEEP_SECONDS: Final = 5.0
+
+DROP_ROWS: Final = 2000
+"""Keys of a Redis database that one step removes."""
+
+SHRINK_BYTES: Final = 1 << 20
+"""Bytes of eviction that a member owes at a time, because its next write may have to do them."""
 
 
 class Replication:
@@ -67,6 +74,7 @@ class Replication:
         self._swept_at = -math.inf
         self._store_id = member_store.id
         self._cluster = 0
+        self._databases: Sizes = ()
         rpc.register(Replicate, self._backup.on_replicate)
         rpc.register(Piece, self._backup.on_piece)
         for kind, handler in self.readers.handlers.items():
@@ -138,9 +146,10 @@ class Replication:
                 != self._placement.table.assignments[partition].creation_epoch
             )
             with suppress(CacheError):
-                queued = self.replicas.drop([partition], [0])
+                queued = self.replicas.drop([partition], [0], DROP_ROWS)
                 self.strays += queued if is_stray else ()
-                self.unwanted.pop()
+                if not self._member_store.cells.creation_epoch[partition]:
+                    self.unwanted.pop()
             await asyncio.sleep(
                 0.001 if self.owner.is_busy() or partition in self.unwanted[-1:] else 0
             )
@@ -150,28 +159,37 @@ class Replication:
             self._tasks[name] = self._scope.spawn(work(), name=name)
 
     def _share_limit(self, table: Table) -> None:
-        """Let this member own as many bytes as the holders of its partitions have room for.
-
-        Only owners evict. A backup that did would later be promoted without an entry that another still has.
-        """
-        held = Counter(member for assignment in table.assignments for member in assignment.holders)
-        room = {
-            member: entry.limit / held[member]
-            for member, entry in table.present.items()
-            if held[member]
-        }
-        # Eviction knows no partitions, so each gets as much as the one with the least room.
-        holders = {
-            one for owned in self.owner.partitions.values() for one in owned.assignment.holders
-        }
-        budget = len(self.owner.partitions) * min(
-            (room[one] for one in holders if one in room), default=0
-        )
         settings = self._member_store.store.files.settings
-        settings.budget, settings.share = (
-            int(budget) or None,
-            len(self.owner.partitions) / len(table.assignments),
-        )
+        settings.budget = budget_of(table, self._placement.member)
+        settings.share = len(self.owner.partitions) / len(table.assignments)
+        if any(entry.databases for entry in table.present.values()):
+            self._start("shrink", self._shrink)
+
+    async def _shrink(self) -> None:
+        """Make room for the Redis databases of others, even if nobody writes here."""
+        store, parts, before = self._member_store.store, parts_in_cluster(""), math.inf
+        while True:
+            files = store.files
+            for at in parts:
+                files.upkeep.owe(at, 0, adds=False)
+            used = sum(files.header.used)
+            if not (files.settings.budget or used) < used < before:
+                return
+            files.upkeep.owe(parts[0], SHRINK_BYTES, adds=True)
+            before, has_more = used, True
+            while has_more:
+                has_more = store.catch_up()
+                self._log_own_changes()
+                await asyncio.sleep(0)
+
+    def _measure_databases(self) -> None:
+        """Ask for a round if the table no longer has about their sizes."""
+        with suppress(CacheError):
+            limit = self._member_store.store.files.settings.limit
+            self._databases = sizes_to_state(self._databases, self.replicas.database_bytes(), limit)
+        entry = self._placement.table.present.get(self._placement.member)
+        if entry is not None and entry.databases != self._databases:
+            self._placement.ask_for_round()
 
     def on_leases(self) -> None:
         """Publish until when each partition may be served, and read no copy under an earlier table."""
@@ -188,6 +206,8 @@ class Replication:
             self.on_table(self._failed)
         if self.owner.lagging() or self.healer.healed() or self.owner.caught_up():
             self._placement.ask_for_round()
+        if self._member_store.databases:
+            self._measure_databases()
         if now - self._swept_at > SWEEP_SECONDS:
             self._swept_at, store_now = now, self._member_store.store.now()
             for replica in self.replicas.held.values():
@@ -203,6 +223,7 @@ class Replication:
         owner = self.owner
         return replace(
             report,
+            entry=replace(report.entry, databases=self._databases),
             caught_up=owner.caught_up(),
             lagging=tuple(owner.lagging()),
             healed=self.healer.healed(),

@@ -8,11 +8,11 @@ from typing import Final, TypeVar
 
 from msgspec import Struct
 
-from cache.errors import CodecError, WrongTypeError
+from cache.errors import CodecError, RemoteProtocolError, WrongTypeError
 from cache.features.collections.rows import CollectionRows
 from cache.features.redis.replies import CommandError
 from cache.features.redis.values import WRONG_TYPE, text_of, to_key
-from cache.store.addresses import SLOT_SHIFT, At, locate, locate_in_cluster
+from cache.store.addresses import SLOT_SHIFT, At, database_slot, locate, locate_in_cluster
 from cache.store.member_rows import MemberRows
 from cache.store.operation import Seconds
 from cache.store.rows import Entry, Rows
@@ -20,17 +20,10 @@ from cache.values.codec import check_key, decode_value, encode_key, encode_value
 
 C = TypeVar("C", bound=CollectionRows)
 
-KEY_BYTES_MAX: Final = 64 << 10
-"""The limit of a key that a script has not declared."""
-
 WORK_BYTES_MAX: Final = 256 << 20
 """Bytes of values that one transaction may handle, because it cannot be interrupted."""
 
 TOO_LONG: Final = "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
-OTHER_SLOT: Final = (
-    "CROSSSLOT on several hosts, a script can use only keys of one slot; give them one hash tag, as in"
-    " {user1}:a and {user1}:b, and pass one of them in KEYS"
-)
 
 
 class Context(Struct, frozen=True, array_like=True):
@@ -42,6 +35,7 @@ class Context(Struct, frozen=True, array_like=True):
     """The store's clock at `wall`, if the port can read that clock."""
     ttl: Seconds | None
     """The default time to live; None for that of the map's policy."""
+    key_bytes_max: int
     value_bytes_max: int
     reply_bytes_max: int
 
@@ -50,12 +44,12 @@ class Database:
     """One map in one transaction. Keys are the bytes that the client sent.
 
     Args:
-        places: the addresses of the declared keys, at least one. On several hosts they share a slot.
+        at: any address in the database.
     """
 
-    def __init__(self, rows: Rows, now: float, places: Sequence[At], context: Context) -> None:
+    def __init__(self, rows: Rows, now: float, at: At, context: Context) -> None:
         self.rows, self.now, self.context = rows, now, context
-        self.name = places[0][0]
+        self.name = at[0]
         self.wall = context.wall + (0 if context.sent_at is None else now - context.sent_at)
         self.is_replicated = isinstance(rows, MemberRows)
         self.published: list[tuple[bytes, bytes]] = []
@@ -63,21 +57,18 @@ class Database:
         self.script_seconds = 0.0
         self.idle_seconds = math.inf
         """A use renews an entry that has no more than this left of its idle time, unless it is infinite."""
-        self._slot = places[0][2] >> SLOT_SHIFT
-        self._places = {at[1][1:]: at for at in places}
-        """By the client's key, which follows the type byte of the encoded one."""
+        self.locate = locate_in_cluster if self.is_replicated else locate
+        if self.is_replicated and database_slot(self.name) != at[2] >> SLOT_SHIFT:
+            raise RemoteProtocolError("commands of Redis reach beyond their partition")
         self._work_bytes = 0
         self._seed = int(now * 1e9)
 
     def at(self, key: bytes) -> At:
-        """Return a key's address, or raise `CommandError` if this transaction cannot reach it."""
-        if (at := self._places.get(key)) is None:
-            encoded = encode_key(to_key(key))
-            check_key(encoded, KEY_BYTES_MAX)
-            at = (locate_in_cluster if self.is_replicated else locate)(self.name, encoded)
-            if self.is_replicated and at[2] >> SLOT_SHIFT != self._slot:
-                raise CommandError(OTHER_SLOT)
-        return at
+        """Return a key's address, or raise `CodecError` if it is too long."""
+        encoded = encode_key(to_key(key))
+        if len(encoded) > self.context.key_bytes_max:
+            check_key(encoded, self.context.key_bytes_max)
+        return self.locate(self.name, encoded)
 
     def entry(self, key: bytes, *, is_use: bool = True) -> Entry | None:
         """Return a key's entry, or None if it is absent."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -10,7 +9,6 @@ from msgspec import Meta, Struct
 from cache.features.redis.data.table import apply
 from cache.features.redis.database import Context, Database, require
 from cache.features.redis.replies import ErrorReply, encode, size_bytes
-from cache.store.addresses import At
 from cache.store.operation import Operation
 from cache.store.rows import Rows
 
@@ -27,9 +25,8 @@ class CommandResults(Struct, frozen=True, array_like=True):
 
 
 class RunCommands(Operation[CommandResults | None], frozen=True):
-    """Runs commands on keys of one slot. Returns None if a watched key has another version."""
+    """Runs commands in the database of `at`. Returns None if a watched key has another version."""
 
-    places: list[At]
     commands: list[Annotated[list[bytes], Meta(min_length=1)]]
     watched: list[tuple[bytes, int]]
     context: Context
@@ -38,11 +35,8 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
 
     is_edit = True
 
-    def others(self) -> Sequence[At]:
-        return self.places
-
     def apply(self, rows: Rows, now: float) -> CommandResults | None:
-        db = Database(rows, now, [self.at, *self.places], self.context)
+        db = Database(rows, now, self.at, self.context)
         if self.writes and rows.settings.has_rules:
             db.idle_seconds = rows.settings.rules(db.name).max_idle
         outcome = self.run_on(db)

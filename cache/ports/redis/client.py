@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from cache.api import Cache
     from cache.cluster.inspection import NodeStats
     from cache.ports.redis.keyspace import Keyspace
-    from cache.store.addresses import At
 
 logger = GuardedLogger(__name__)
 
@@ -157,12 +156,6 @@ class Client:
         """Change the database."""
         self.database = database
         self.map = self.shared.map(database)
-
-    def locate(self, key: bytes) -> tuple[int, At]:
-        """Return a key's slot and address, or raise `CodecError` if it is too long."""
-        keyspace = self.shared.keyspace
-        at = keyspace.at(self.map, key)
-        return keyspace.slot_of(self.map, at), at
 
     @property
     def subscription_count(self) -> int:

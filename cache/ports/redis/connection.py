@@ -1,7 +1,7 @@
 """One Redis client's connection: executes its commands in order, and batches the replies.
 
-A command that need not wait runs inside `data_received`, in one transaction with the commands on keys behind
-it. One that has to wait gets a task, which also runs the commands behind it. An idle connection has no task.
+A command that need not wait runs inside `data_received`. Commands on rows join a group, see `groups.py`. Any
+other that has to wait gets a task, which also runs the commands behind it. An idle connection has no task.
 While a client does not read its replies, its commands are
 received but not executed, because redis-py sends a whole pipeline before it reads. `Backlog` bounds all
 bytes held here. A read whose reply does not fit is executed again when the reply fits.
@@ -27,7 +27,8 @@ from cache.cluster.transport.sockets import tune
 from cache.cluster.transport.turns import COPIED_STEP_BYTES
 from cache.features.redis.replies import RESP2, Encoded, ErrorReply, Reply, encode, size_bytes
 from cache.ports.redis.client import Client, Shared
-from cache.ports.redis.dispatch import Batch, Doubt, Waiting, execute, failure, is_read
+from cache.ports.redis.dispatch import Batch, Doubt, Joining, Waiting, execute, failure, is_read
+from cache.ports.redis.groups import Groups
 from cache.ports.redis.parser import ProtocolError, RequestParser
 from cache.ports.redis.transaction import Transaction
 from cache.runtime.logs import GuardedLogger
@@ -53,6 +54,8 @@ BATCH_BYTES: Final = 64 * 1024
 BATCH_DELAY: Final = 0.01
 """Seconds after which finished replies are sent although a later command still waits."""
 
+ERROR: Final = ord("-")
+
 REPLY_DOES_NOT_FIT: Final = Doubt("ERR the reply does not fit (limits.send_buffer_bytes_max)")
 
 
@@ -62,12 +65,18 @@ class RespConnection(asyncio.Protocol):
     Args:
         shared: the state that all clients of this member share.
         scope: owns the connection's tasks.
+        groups: runs the commands on rows.
         number: the client's id.
         connections: the server's open connections. This one adds and removes itself.
     """
 
     def __init__(
-        self, shared: Shared, scope: Scope, number: int, connections: dict[RespConnection, None]
+        self,
+        shared: Shared,
+        scope: Scope,
+        groups: Groups,
+        number: int,
+        connections: dict[RespConnection, None],
     ) -> None:
         self._shared = shared
         self._limits = shared.config.limits
@@ -77,6 +86,8 @@ class RespConnection(asyncio.Protocol):
         self._awaits_turn = False
         self._unauthenticated_bytes = 0
         self._scope = scope
+        self._groups = groups
+        self._is_in_group = False
         self._number = number
         self._connections = connections
         self._task: asyncio.Task[None] | None = None
@@ -153,7 +164,9 @@ class RespConnection(asyncio.Protocol):
         self._advance()
 
     def _is_behind(self) -> bool:
-        return self._task is not None or self._awaits_turn or not self._writable
+        return (
+            self._task is not None or self._is_in_group or self._awaits_turn or not self._writable
+        )
 
     def take_turn(self) -> None:
         """Continue to execute commands."""
@@ -183,7 +196,7 @@ class RespConnection(asyncio.Protocol):
 
     def is_awaited(self) -> bool:
         """Return whether this member waits for the client to send or to read."""
-        is_receiving = self._reading and self._task is None and not self._awaits_turn
+        is_receiving = self._reading and not (self._task or self._is_in_group or self._awaits_turn)
         is_slow = self._ended or self._unsent_bytes() >= PROGRESS_BYTES
         return is_receiving or is_slow or self._is_blocked()
 
@@ -255,16 +268,25 @@ class RespConnection(asyncio.Protocol):
 
     # -- commands ----------------------------------------------------------------------------
 
-    def _advance(self) -> None:
+    def _advance(self, waiting: Waiting | None = None) -> None:
         """Execute commands until one has to wait, the client does not read, or none is left."""
-        if self._task is None and not self._ended:
-            waiting = self._run()
-            if waiting is None:
+        if self._task is None and not (self._is_in_group or self._ended):
+            if (steps := waiting or self._run()) is None:
                 self._finish_batch()
             else:
-                self._task = self._scope.spawn(self._go_on(waiting), name="command")
-                self._task.add_done_callback(lambda _: waiting.close())  # In case it never ran.
+                self._task = self._scope.spawn(self._go_on(steps), name="command")
+                self._task.add_done_callback(lambda _: steps.close())  # In case it never ran.
         self._regulate()
+
+    def _on_group(self, outcome: Batch | Doubt) -> None:
+        self._is_in_group = False
+        if self._ended:
+            return
+        if isinstance(outcome, Doubt):
+            self.client.hang_up(outcome.text.partition(" ")[2])
+            self._advance()
+        else:
+            self._advance(self._add_batch(outcome))
 
     async def _go_on(self, waiting: Waiting | None) -> None:
         """Await a command's reply, and then execute the commands behind it."""
@@ -308,7 +330,7 @@ class RespConnection(asyncio.Protocol):
                 self._counts.commands.value += 1
                 if self._alone_count:
                     self._alone_count -= 1
-                reply = execute(client, words, () if self._alone_count else commands)
+                reply = execute(client, words, None if self._alone_count else commands)
             except ProtocolError as error:
                 self._counts.protocol_errors.add()
                 client.closing, reply = True, ErrorReply(f"ERR {error}")
@@ -319,6 +341,11 @@ class RespConnection(asyncio.Protocol):
                 reply = failure(error)
             if type(reply) is CoroutineType:
                 return reply
+            if type(reply) is Joining:
+                self._is_in_group = True
+                turns.charge(self, len(reply.commands) - 1)
+                self._groups.join(client, reply.commands, parser.group_bytes, self._on_group)
+                break
             if (repeating := self._add(reply)) is not None:  # type: ignore[arg-type]  # no coroutine
                 return repeating
         return None
@@ -358,7 +385,8 @@ class RespConnection(asyncio.Protocol):
             self._late.cancel()
             self._late = None
         self._flush()
-        if (self.client.closing or (self._at_end and not self._is_behind())) and not self._ended:
+        is_done = self.client.closing or (self._at_end and not self._is_behind())
+        if is_done and not (self._ended or self._is_in_group):
             self._ended = True
             if self._could_reset_lose_replies():
                 self._close_for_writing()
@@ -426,26 +454,28 @@ class RespConnection(asyncio.Protocol):
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
-    def _add_batch(self, replies: list[bytes | int]) -> Waiting | None:
+    def _add_batch(self, batch: Batch) -> Waiting | None:
         """Add the replies to the running command and some behind it. Only the last can be large."""
-        commands = self._parser.commands
+        commands, replies = self._parser.commands, batch.replies
         if not replies:
             commands.appendleft(self._words)
-            self._alone_count = len(commands) + 1
+            self._counts.commands.value -= 1
+            self._alone_count = len(commands) + 1 if batch.is_refused else 0
             return None
         *first, last = [one if isinstance(one, bytes) else encode(one, RESP2) for one in replies]
-        for data in first:
-            self._counts.errors.value += data[:1] == b"-"
-            self._words = commands.popleft()
-        self._counts.commands.value += len(first)
-        self._turns.charge(self, len(first))
-        self._gather(b"".join(first))
+        if first:
+            for data in first:
+                self._counts.errors.value += data[0] == ERROR
+                self._words = commands.popleft()
+            self._counts.commands.value += len(first)
+            self._gather(b"".join(first))
         return self._add(Encoded(last))
 
     def _add(self, reply: Reply | Batch) -> Waiting | None:
         """Add a command's reply to the batch, or return the coroutine that repeats the command."""
         if isinstance(reply, Batch):
-            return self._add_batch(reply.replies)
+            self._turns.charge(self, len(reply.replies) - 1)
+            return self._add_batch(reply)
         if type(reply) is Doubt and not is_read(self._words):
             self.client.hang_up(reply.text.partition(" ")[2])
             return None

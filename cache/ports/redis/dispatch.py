@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Coroutine, Generator, Iterable
+from collections.abc import Collection, Coroutine, Generator
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
+from itertools import chain, takewhile
 from types import CoroutineType, coroutine
 from typing import Any, Final
 
@@ -18,25 +18,28 @@ from cache.errors import (
     RejectedError,
     WrongTypeError,
 )
-from cache.features.redis.command import RespCommand, find
+from cache.features.redis.command import find
 from cache.features.redis.replies import RESP2, CommandError, ErrorReply, Reply
 from cache.features.redis.values import WRONG_TYPE
 from cache.ports.redis.client import Client
 from cache.ports.redis.commands.shortcuts import SHORTCUTS, get_each, set_
 from cache.ports.redis.commands.table import TABLE
 from cache.ports.redis.commands.transactions import enqueue, run_alone
-from cache.ports.redis.running import as_reply, run_part
-from cache.ports.redis.transaction import SlotCommands, Transaction
+from cache.ports.redis.running import Commands
+from cache.ports.redis.transaction import Transaction
 from cache.runtime.logs import GuardedLogger
+from cache.store.large_values import DRAFT_BYTES
 
 logger = GuardedLogger(__name__)
 
-_BATCHED: Final = frozenset(
-    row.name
-    for row in TABLE.values()
+_JOINED: Final = frozenset(
+    spelling
+    for name, row in TABLE.items()
     if row.apply and "blocking" not in row.flags and row.group != "scripting" and row.name != "copy"
+    for spelling in (name, name.upper())
 )
-"""The commands that may share an operation with their neighbours in a pipeline."""
+JOINED_WORDS_MAX: Final = 512
+"""The commands that may share an operation, and their longest form."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,21 +51,30 @@ class Doubt(ErrorReply):
     """
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Batch:
-    """The replies to the first commands of a pipeline."""
+    """The replies to the first commands of a pipeline. The others have not run."""
 
     replies: list[bytes | int]
-    """Each is a number, or encoded. Without any, nothing was applied, and the commands must run alone."""
+    """Each is a number, or encoded."""
+    is_refused: bool = False
+    """Whether the commands must run alone, so that each gets its own error."""
+
+
+@dataclass(slots=True)
+class Joining:
+    """A command and some behind it, which can run in a group with those of other connections."""
+
+    commands: Commands
 
 
 Waiting = Coroutine[Any, Any, Reply | Batch]  # Any: a coroutine's yield and send types
 
 
 def execute(
-    client: Client, words: list[bytes], following: Collection[list[bytes]] = ()
-) -> Reply | Batch | Waiting:
-    """Execute a command, and maybe some `following` ones. Return a coroutine if it has to wait.
+    client: Client, words: list[bytes], following: Collection[list[bytes]] | None = None
+) -> Reply | Batch | Joining | Waiting:
+    """Execute a command, alone or maybe with some `following` ones. Return a coroutine if it has to wait.
 
     Raises:
         CommandError: the command is unknown, malformed, or not allowed in the client's state.
@@ -91,69 +103,23 @@ def execute(
     if (handler := SHORTCUTS.get(command.name, command.handler)) is not None:
         reply = handler(client, words)
         if type(reply) is CoroutineType and command.name in ("exec", "mget"):
-            return _begin(client, reply)
+            return begin(client, reply)
         return reply
-    is_lone_set = command.name == "set" and not _may_share_slot(client, words, following)
-    part = None if is_lone_set else _gather(client, command, words, following)
-    if command.name == "set" and (part is None or len(part.commands) == 1):
-        return _begin(client, set_(client, words))
-    return _begin(
-        client, run_alone(client, command, words) if part is None else _run_batch(client, part)
-    )
+    is_large_set = command.name == "set" and len(words[2]) >= DRAFT_BYTES
+    is_backed = client.shared.keyspace.is_backed(client.map)
+    if following is not None and not (is_backed or is_large_set):
+        if commands := list(takewhile(_may_join, chain([words], following))):
+            return Joining(commands)
+    if command.name == "set":
+        return begin(client, set_(client, words))
+    return begin(client, run_alone(client, command, words))
 
 
-def _may_share_slot(client: Client, words: list[bytes], following: Iterable[list[bytes]]) -> bool:
-    """Return whether the next command is worth a look. In a cluster, other keys need a hash tag for that."""
-    if (behind := next(iter(following), None)) is None:
-        return False
-    return not client.shared.keyspace.is_replicated or b"{" in words[1] or words[1] in behind
+def _may_join(words: list[bytes]) -> bool:
+    return len(words) <= JOINED_WORDS_MAX and (words[0] in _JOINED or words[0].lower() in _JOINED)
 
 
-def _gather(
-    client: Client, row: RespCommand, words: list[bytes], following: Iterable[list[bytes]]
-) -> SlotCommands | None:
-    """Return a command with those behind it that one operation can run, or None if it must run alone.
-
-    The batch ends before a command of another slot, so that all commands take effect in their order.
-    """
-    keyspace, of, rest = client.shared.keyspace, client.map, iter(following)
-    if keyspace.is_backed(of):
-        return None
-    part, slot, slot_of = SlotCommands(), None, keyspace.backend.part_of
-    while row.name in _BATCHED and row.admits(len(words)) and (keys := row.keys_of(words)):
-        try:
-            for key in keys:
-                at = keyspace.at(of, key)
-                if slot_of(at) != slot:
-                    if slot is not None:
-                        return part if part.commands else None
-                    slot = slot_of(at)
-                part.keys[key] = at
-        except CodecError:
-            break
-        part.commands.append(words)
-        if not (words := next(rest, [])) or (found := TABLE.get(words[0].lower())) is None:
-            break
-        row = found
-    return part if part.commands else None
-
-
-async def _run_batch(client: Client, part: SlotCommands) -> Reply | Batch:
-    try:
-        outcome = await run_part(client, part, is_pipeline=True)
-    except Exception as error:
-        if len(part.commands) == 1:
-            raise
-        if isinstance(reply := failure(error), Doubt):
-            if all(map(is_read, part.commands)):
-                return reply
-            client.hang_up(reply.text.partition(" ")[2])
-        return Batch([])
-    assert outcome is not None, "no key is watched"
-    return as_reply(outcome.replies[0]) if len(outcome.replies) == 1 else Batch(outcome.replies)
-
-
-def _begin(client: Client, steps: Waiting) -> Reply | Batch | Waiting:
+def begin(client: Client, steps: Waiting) -> Reply | Batch | Waiting:
     """Run steps on rows until they wait. Without backups few do, and a task would cost more than they."""
     keyspace = client.shared.keyspace
     if keyspace.is_backed(client.map):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from cache.features.all_keys import BATCH_MAX
@@ -18,8 +17,8 @@ if TYPE_CHECKING:
     from cache.backends.maps import Maps
 
 PLACES: Final = 1 << MAP_SHIFT
-"""A cursor is a part of a map and a place in the hash order of its keys. Neither changes for a key, so any
-process can continue a scan. Cursors stay below 2^53, so that JavaScript can represent them."""
+"""A cursor is a place in the hash order of a database's keys. That never changes for a key, so any process
+can continue a scan. Cursors stay below 2^53, so that JavaScript can represent them."""
 
 
 class Keyspace:
@@ -56,17 +55,15 @@ class Keyspace:
         """Return the address of a client's key, or raise `CodecError` if it is too long."""
         return of._view.at(to_key(key))
 
-    def slot_of(self, of: Cache[Any], at: At) -> int:
-        """Return a number that is equal for the keys that one operation can reach. A store allows one."""
-        return at[2] if self.is_backed(of) else self.backend.part_of(at)
-
     def is_backed(self, of: Cache[Any]) -> bool:
         """Return `has_store`, as far as this process knows without asking."""
         return of._handle.database is not None
 
     async def has_store(self, of: Cache[Any]) -> bool:
         """Return whether a map has a store."""
-        return await of._handle.find_database() is not None
+        return (
+            self.is_backed(of) if not self.is_replicated else bool(await of._handle.find_database())
+        )
 
     def default_ttl(self, of: Cache[Any]) -> float | None:
         """Return the time to live of a key that gets none, or None for that of the map's policy."""
@@ -78,23 +75,14 @@ class Keyspace:
 
     async def page(self, name: str, cursor: int, count: int) -> tuple[int, list[bytes]]:
         """Return the next cursor of a map, and at least `count` encoded keys unless there are no more."""
-        backend, found = self.backend, list[bytes]()
-        parts = backend.parts(name)
-        while cursor < len(parts) * PLACES:
-            if len(found) >= count:
-                return cursor, found
-            part, place = divmod(cursor, PLACES)
-            scan = Scan(parts[part], place, min(count - len(found), BATCH_MAX), b"")
-            pages = [page for _, page in await backend.run_parts([scan])]
-            end = min(after or PLACES for _, after in pages)  # Each owner has gone at least so far.
-            found += [key for keys, _ in pages for key in keys if self._place_of(name, key) < end]
-            cursor += end - place
+        (part,), found = self.backend.parts(name), list[bytes]()
+        while cursor < PLACES and len(found) < count:
+            scan = Scan(part, cursor, min(count - len(found), BATCH_MAX), b"")
+            ((_, (keys, after)),) = await self.backend.run_parts([scan])
+            found, cursor = found + keys, after or PLACES
             await is_blocking()
-        return 0, found
+        return cursor if cursor < PLACES else 0, found
 
-    def _place_of(self, name: str, key: bytes) -> int:
+    def cursor_of(self, name: str, key: bytes) -> int:
+        """Return the cursor at which a scan meets a key."""
         return (self.backend.locate(name, key)[2] & IN_SHARD) << PROBE_BITS
-
-    def random_cursor(self, name: str, rng: Random) -> int:
-        """Return any cursor of a map."""
-        return rng.randrange(len(self.backend.parts(name)) * PLACES)

@@ -1,10 +1,9 @@
-"""Sends a client's commands to the rows of their slot, and returns the replies."""
+"""Runs commands on the rows of a database, atomically, and returns the replies."""
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 from msgspec.msgpack import decode, encode
@@ -12,7 +11,7 @@ from msgspec.structs import replace
 
 from cache.api import Cache
 from cache.errors import CacheError, IndeterminateError
-from cache.features.redis.data.table import changes_rows
+from cache.features.redis.data.table import changes_rows, keys_of
 from cache.features.redis.database import Context
 from cache.features.redis.operations import (
     CommandResults,
@@ -20,43 +19,49 @@ from cache.features.redis.operations import (
     RemoveCommands,
     RunCommands,
 )
-from cache.features.redis.replies import CommandError, Encoded, Reply, size_bytes
+from cache.features.redis.replies import CommandError, Encoded, Reply
 from cache.features.redis.values import to_key
 from cache.ports.redis import stored
 from cache.ports.redis.client import Client
-from cache.ports.redis.transaction import SlotCommands
 
-ROUND: Final = 256
-"""Slots whose commands travel together."""
+Commands = list[list[bytes]]
+
+ROUND: Final = 1024
+"""Keys that `run_for_each` sends together."""
 
 
 async def run_commands(
     client: Client,
-    part: SlotCommands,
+    commands: Commands,
     watched: Mapping[bytes, int] | None = None,
     *,
     of: Cache[Any] | None = None,  # Any: in this module, values of all types
 ) -> list[Reply] | None:
     """Run commands atomically in the client's database, or `of`. Return None if a watched key changed."""
-    outcome = await run_part(client, part, watched, of=of)
-    return None if outcome is None else await _finish(client, outcome)
+    if (outcome := await run_encoded(client, commands, watched, of=of)) is None:
+        return None
+    try:
+        for channel, message in outcome.published:
+            await client.shared.channels.publish(channel, message)
+    except (CacheError, CommandError) as error:
+        raise IndeterminateError(f"a script has run, but could not publish: {error}") from error
+    return list(map(as_reply, outcome.replies))
 
 
-async def run_part(
+async def run_encoded(
     client: Client,
-    part: SlotCommands,
+    commands: Commands,
     watched: Mapping[bytes, int] | None = None,
     *,
     is_pipeline: bool = False,
     of: Cache[Any] | None = None,
 ) -> CommandResults | None:
     """Act like `run_commands`, but leave the replies encoded, and publish nothing."""
-    keyspace, of = client.shared.keyspace, client.map if of is None else of
-    has_store = await keyspace.has_store(of) if keyspace.is_replicated else keyspace.is_backed(of)
-    operation = _operation(client, of, part, watched or {}, is_pipeline=is_pipeline)
-    if has_store:
-        return await _run_with_store(client, of, part, operation)
-    return await keyspace.backend.run(operation)
+    of = client.map if of is None else of
+    operation = _operation(client, of, commands, watched or {}, is_pipeline=is_pipeline)
+    if await client.shared.keyspace.has_store(of):
+        return await _run_with_store(client, of, operation)
+    return await client.shared.keyspace.backend.run(operation)
 
 
 def as_reply(result: bytes | int) -> Reply:
@@ -64,66 +69,32 @@ def as_reply(result: bytes | int) -> Reply:
     return result if isinstance(result, int) else Encoded(result)
 
 
-async def run_parts(client: Client, parts: Sequence[SlotCommands]) -> list[list[Reply]]:
-    """Run the commands of several slots in any order. After a failure, no further round starts.
-
-    Raises:
-        IndeterminateError: some have run, and others have not.
-    """
-    keyspace, results, size = client.shared.keyspace, list[list[Reply]](), 0
-    limit = client.shared.config.limits.resp_output_bytes_max
-    for first in range(0, len(parts), ROUND):
-        some, outcomes = parts[first : first + ROUND], list[Any]()
-        operations = [_operation(client, client.map, part, {}, is_pipeline=False) for part in some]
-        try:
-            if await keyspace.has_store(client.map):
-                for part, operation in zip(some, operations, strict=True):
-                    outcomes.append(await _run_with_store(client, client.map, part, operation))
-            else:
-                outcomes = await keyspace.backend.run_all(operations)
-        except CacheError as error:
-            outcomes.append(error)
-        if errors := [one for one in outcomes if isinstance(one, CacheError)]:
-            is_doubtful = any(isinstance(error, IndeterminateError) for error in errors)
-            if results or is_doubtful or len(errors) < len(outcomes):
-                raise IndeterminateError(f"a part of the request failed: {errors[0]}")
-            raise errors[0]
-        results += [await _finish(client, outcome) for outcome in outcomes]
-        if (size := size + sum(map(size_bytes, results[first:]))) > limit:
-            raise IndeterminateError(f"the replies are over limits.resp_output_bytes_max={limit}")
-        await asyncio.sleep(0)  # A lone member would run all rounds without a pause.
-    return results
-
-
 async def run_for_each(client: Client, name: bytes, keys: list[bytes]) -> list[Reply]:
-    """Return the reply of a command on one key, for each of some keys."""
-    slots, parts = list[int](), dict[int, SlotCommands]()
-    for key in keys:
-        slot, place = client.locate(key)
-        slots.append(slot)
-        part = parts.setdefault(slot, SlotCommands())
-        part.keys[key] = place
-        part.commands.append([name, key])
-    replies = dict(zip(parts, map(iter, await run_parts(client, [*parts.values()])), strict=True))
-    return [next(replies[slot]) for slot in slots]
+    """Return the reply of a read of one key, for each of some keys."""
+    step = 1 if await client.shared.keyspace.has_store(client.map) else ROUND
+    replies: list[Reply] = []
+    for first in range(0, len(keys), step):
+        commands = [[name, key] for key in keys[first : first + step]]
+        replies += await run_commands(client, commands) or ()
+    return replies
 
 
 def _operation(
     client: Client,
     of: Cache[Any],
-    part: SlotCommands,
+    commands: Commands,
     watched: Mapping[bytes, int],
     *,
     is_pipeline: bool,
 ) -> RunCommands:
     keyspace, limits = client.shared.keyspace, client.shared.config.limits
-    backend, names = keyspace.backend, {words[0].lower() for words in part.commands}
-    first, *others = part.keys.values()
+    backend, names = keyspace.backend, {*map(bytes.lower, {words[0] for words in commands})}
     context = Context(
         client.protocol,
         backend.wall(),
         None if keyspace.is_replicated else backend.now(),
         keyspace.default_ttl(of),
+        limits.key_bytes_max,
         limits.value_bytes_max,
         limits.resp_output_bytes_max,
     )
@@ -132,29 +103,22 @@ def _operation(
         kind = RemoveCommands
     elif not any(map(changes_rows, names)) and backend.rules(of.name).max_idle == math.inf:
         kind = ReadCommands
-    return kind(first, others, part.commands, list(watched.items()), context, is_pipeline)
+    # The last key is the one that an eviction spares, and that the dashboard shows.
+    at = keyspace.at(of, next(iter(keys_of(commands[-1]) if commands else watched), b""))
+    return kind(at, commands, list(watched.items()), context, is_pipeline)
 
 
 async def _run_with_store(
-    client: Client, of: Cache[Any], part: SlotCommands, operation: RunCommands
+    client: Client, of: Cache[Any], operation: RunCommands
 ) -> CommandResults | None:
-    if len(part.keys) > 1:
+    keys = {key for words in operation.commands for key in keys_of(words)}
+    key, *others = keys.union(key for key, _ in operation.watched) or [b""]
+    if others:
         raise CommandError(stored.ONE_STRING)
-    context = operation.context
+    keyspace, context = client.shared.keyspace, replace(operation.context, sent_at=None)
     if context.ttl is None:
-        context = replace(context, ttl=client.shared.keyspace.backend.rules(of.name).ttl)
-    plain = RunCommands(
-        operation.at, [], operation.commands, operation.watched, replace(context, sent_at=None)
-    )
-    packed = await of.execute(to_key(next(iter(part.keys))), stored.RUN, encode(plain))
+        context = replace(context, ttl=keyspace.backend.rules(of.name).ttl)
+    plain = RunCommands(keyspace.at(of, key), operation.commands, operation.watched, context)
+    packed = await of.execute(to_key(key), stored.RUN, encode(plain))
     outcome: CommandResults | None = decode(packed, type=CommandResults | None)
     return outcome
-
-
-async def _finish(client: Client, outcome: CommandResults) -> list[Reply]:
-    try:
-        for channel, message in outcome.published:
-            await client.shared.channels.publish(channel, message)
-    except (CacheError, CommandError) as error:
-        raise IndeterminateError(f"a script has run, but could not publish: {error}") from error
-    return list(map(as_reply, outcome.replies))

@@ -15,6 +15,7 @@ from cache.cluster.transport.sockets import serve_setting
 from cache.ports.redis import stored
 from cache.ports.redis.client import Shared
 from cache.ports.redis.connection import RespConnection
+from cache.ports.redis.groups import Groups
 from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
@@ -38,6 +39,7 @@ class RespServer:
         shared.keyspace.processors.functions[stored.RUN] = stored.run
         self._shared = shared
         self._scope = Scope("resp")
+        self._groups = Groups(self._scope)
         self._connections: dict[RespConnection, None] = {}
         self._numbers = itertools.count(1)
         self._server: asyncio.Server | None = None
@@ -55,7 +57,9 @@ class RespServer:
         return bound
 
     def _accept(self) -> RespConnection:
-        return RespConnection(self._shared, self._scope, next(self._numbers), self._connections)
+        return RespConnection(
+            self._shared, self._scope, self._groups, next(self._numbers), self._connections
+        )
 
     async def finish(self) -> None:
         """Stop listening, and close each connection after the replies to the commands that it starts.

@@ -32,7 +32,7 @@ def run(entry: MutableEntry, packed: bytes) -> bytes:
     """Return the packed result of a packed `RunCommands`."""
     operation = decode(packed, type=RunCommands)
     rows = cast(Rows, _OneRow(entry, operation.at))
-    return encode(operation.run_on(Database(rows, 0.0, [operation.at], operation.context)))
+    return encode(operation.run_on(Database(rows, 0.0, operation.at, operation.context)))
 
 
 class _OneRow:

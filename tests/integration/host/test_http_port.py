@@ -53,18 +53,14 @@ async def test_metrics_count_each_call_of_each_process_once(url):
     assert (1, 1) == (readings["map_entries shop"], readings["host_processes"])
 
 
-async def test_a_sibling_takes_over_the_port_and_the_counts_go_on(url):
+async def test_the_port_outlives_a_worker_and_the_counts_go_on(url):
     address = free_address()
     first, second = (cache.open(f"{url}&http_bind={address}") for _ in range(2))
     async with first, second:
         await first.get("tea")
         await first.close()
 
-        async def has_the_port():
-            return address == second.node.http_address
-
-        await eventually(has_the_port, within=10, what="the takeover")
-
+        assert address == second.node.http_address
         assert 1 == (await scrape(address))["map_misses_total shop"]
 
 

@@ -1,8 +1,9 @@
 """Collections, blocking pops, pipelines and scripts on the Redis port of a host."""
 
+import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from random import Random
 from unittest.mock import patch
 
@@ -10,13 +11,28 @@ import pytest
 import redis
 
 import cache
+from cache.backends.host import Host
 from cache.errors import IndeterminateError
 from cache.features.redis.operations import RunCommands
+from cache.ports.redis.of_host import open_port
+from cache.urls import cluster_config
 from tests.integration.host.test_redis_port import client, port, served, shop
 from tests.integration.host.workers import until
 from tests.support.resp_client import RawClient, encode, redis_server
 
 __all__ = ["client", "port", "served", "shop"]  # Fixtures.
+
+
+@pytest.fixture
+async def raw(served):
+    """A client of a port in this process, which therefore sees the test's patches."""
+    host = Host(cluster_config(served), has_ports=True)
+    opened = await open_port(host)
+    async with RawClient(opened.address) as connected:
+        yield connected
+    await opened.close()
+    await host.close()
+
 
 FORMS = """
     HSET h m v; HSET h m v m v; HMSET h m v; HSETNX h m v; HGET h m; HMGET h m m; HDEL h m m; HLEN h
@@ -254,17 +270,16 @@ def test_a_collection_is_copied_to_another_database(client, port):
         assert 0 < other.ttl("kept") <= 1000
 
 
-async def test_a_pipeline_is_one_operation_and_keeps_its_order(served):
+async def test_a_pipeline_is_one_operation_and_keeps_its_order(raw):
     sizes, apply = [], RunCommands.apply
 
     def counting(operation, *arguments):
         sizes.append(len(operation.commands))
         return apply(operation, *arguments)
 
-    async with cache.open(served) as opened, RawClient(opened.node.resp_address) as raw:
-        with patch.object(RunCommands, "apply", counting):
-            await raw.send((encode(b"INCR", b"n") + encode(b"LPUSH", b"n", b"x")) * 50)
-            replies = [await raw.reply() for _ in range(100)]
+    with patch.object(RunCommands, "apply", counting):
+        await raw.send((encode(b"INCR", b"n") + encode(b"LPUSH", b"n", b"x")) * 50)
+        replies = [await raw.reply() for _ in range(100)]
 
     assert [b":%d\r\n" % number for number in range(1, 51)] == replies[::2]
     assert all(reply.startswith(b"-WRONGTYPE") for reply in replies[1::2])
@@ -320,13 +335,30 @@ def test_a_pipeline_with_large_replies_runs_each_command_once(client):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_a_write_with_an_unknown_outcome_closes_the_connection(served, count):
-    async with cache.open(served) as opened, RawClient(opened.node.resp_address) as raw:
-        with patch.object(RunCommands, "apply", side_effect=IndeterminateError("no reply")):
-            assert b"-TRYAGAIN no reply\r\n" == await raw.ask(b"LLEN", b"n")
-            await raw.send(encode(b"PING") + encode(b"INCR", b"n") * count + encode(b"PING"))
+async def test_a_write_with_an_unknown_outcome_closes_the_connection(raw, count):
+    with patch.object(RunCommands, "apply", side_effect=IndeterminateError("no reply")):
+        assert b"-TRYAGAIN no reply\r\n" == await raw.ask(b"LLEN", b"n")
+        await raw.send(encode(b"PING") + encode(b"INCR", b"n") * count + encode(b"PING"))
 
-            assert b"+PONG\r\n" == await raw.end()
+        assert b"+PONG\r\n" == await raw.end()
+
+
+async def test_connections_that_share_a_transaction_each_get_their_own_replies(raw, port):
+    """One has a key that is too long, one a reply that ends the batch, and one another database."""
+    await raw.ask(b"RPUSH", b"list", large := b"x" * 100_000)
+    sent = {
+        encode(b"INCR", b"a") * 2: [b":1\r\n", b":2\r\n"],
+        encode(b"LPOP", b"list") + encode(b"INCR", b"b"): [b"$100000\r\n%b\r\n" % large, b":1\r\n"],
+        encode(b"INCR", b"k" * 70_000) + encode(b"INCR", b"c"): [b"-ERR not applied", b":1\r\n"],
+        encode(b"SELECT", b"1") + encode(b"INCR", b"a"): [b"+OK\r\n", b":1\r\n"],
+        encode(b"INCR", b"d"): [b":1\r\n"],
+    }
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(RawClient(f"127.0.0.1:{port}")) for _ in sent]
+        await asyncio.gather(*map(RawClient.send, clients, sent))
+
+        for one, replies in zip(clients, sent.values(), strict=True):
+            assert replies == [(await one.reply())[: len(reply)] for reply in replies]
 
 
 @pytest.mark.parametrize(
@@ -402,12 +434,9 @@ def test_a_script_publishes_after_its_commit(client):
         assert b"done" == subscriber.get_message(timeout=10)["data"]
 
 
-def test_without_lupa_a_script_names_the_extra(client):
-    with (
-        patch.dict(sys.modules, {"lupa.lua51": None}),
-        pytest.raises(redis.ResponseError, match=r"cachegrid\[lua\]"),
-    ):
-        client.script_load("return 1")
+async def test_without_lupa_a_script_names_the_extra(raw):
+    with patch.dict(sys.modules, {"lupa.lua51": None}):
+        assert b"cachegrid[lua]" in await raw.ask(b"SCRIPT", b"LOAD", b"return 1")
 
 
 def test_python_and_clients_name_the_same_members(shop, client):

@@ -1,11 +1,13 @@
-"""The Redis port of a host answers as Redis does, from whichever process has it."""
+"""The Redis port of a host answers as Redis does, from a process that outlives the workers."""
 
-import asyncio
+import os
+import signal
 import socket
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import product
+from urllib.request import urlopen
 
 import pytest
 import redis
@@ -13,23 +15,31 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import cache
+from cache.store.folder import Life
+from cache.store.header import SEALED
 from tests.integration.host.workers import until
+from tests.integration.hosts.members import end_members, member_pid
 from tests.integration.redis_port.test_resp_parity import TRANSACTIONS, differences, replies
 from tests.support.ports import free_port
 from tests.support.resp_client import RawClient, redis_server
 from tests.support.resp_script import sections
 
 WORKER = """
-import os, sys, cache
+import sys, cache
+for name in sys.argv[2:]:
+    __import__(name)
 shop = cache.SyncCache.open(sys.argv[1])
 shop.start()
-if sys.argv[2:] and not os.fork():
-    print("forked", flush=True)
-    sys.stdin.read()
-    os._exit(0)
+shop.set("tea", 1)
 print(shop.cache.node.resp_address, flush=True)
 sys.stdin.read()
 """
+
+
+@pytest.fixture(autouse=True)
+def _ending_ports(folder):
+    yield
+    end_members(folder)
 
 
 @contextmanager
@@ -105,7 +115,7 @@ def test_any_keys_are_atomic_together(client):
     assert [2, 3, None] == client.pipeline().incr("c").incr("b").get("a").execute()
 
 
-def test_a_transaction_may_be_as_large_as_on_all_partitions_of_a_cluster(client):
+def test_a_transaction_may_be_large(client):
     pipeline = client.pipeline()
     for number in range(5000):
         pipeline.set(f"key{number}", b"x" * 4000)
@@ -173,58 +183,148 @@ def test_a_subscriber_gets_a_burst_on_several_channels_in_order(client):
     assert list(range(3000)) == received
 
 
-def test_another_process_continues_a_scan_after_a_kill(served, port):
-    keys = {b"key%d" % number for number in range(500)}
-    with worker(served) as first:
+@pytest.mark.parametrize("end", ["kill", "exit"])
+def test_a_connection_outlives_all_workers_of_a_server(served, port, end):
+    with worker(served, "gunicorn") as first:
         assert f"127.0.0.1:{port}\n" == first.stdout.readline()
-        with worker(served) as second:
-            assert "None\n" == second.stdout.readline()
-            with connect(port) as client:
-                client.mset(dict.fromkeys(keys, 1))
-                cursor, found = client.scan(count=100)
-
-            first.kill()
+        with connect(port) as client:
+            number = client.client_id()
+            first.kill() if end == "kill" else first.stdin.close()
             first.wait()
-            until(lambda: serves(port))
+            assert 1 == client.incr("n")
 
-            with connect(port) as client:
-                while cursor:
-                    cursor, more = client.scan(cursor, count=100)
-                    found += more
-                assert client.randomkey() in keys
+            with worker(served, "gunicorn") as second:
+                second.stdout.readline()
+
+                assert (2, number) == (client.incr("n"), client.client_id())
+
+
+def test_a_killed_port_opens_again_and_a_scan_goes_on(client, folder, port):
+    keys = {b"key%d" % number for number in range(500)}
+    client.mset(dict.fromkeys(keys, 1))
+    cursor, found = client.scan(count=100)
+
+    os.kill(killed := member_pid(folder), signal.SIGKILL)
+    until(lambda: member_pid(folder) not in (None, killed))
+
+    with connect(port) as other:
+        while cursor:
+            cursor, more = other.scan(cursor, count=100)
+            found += more
+        assert other.randomkey() in keys
     assert sorted(keys) == sorted(found)
 
 
-def test_a_forked_child_keeps_neither_the_port_nor_its_lock(served, port):
-    with worker(served, "fork") as parent:
-        parent.stdout.readline(), parent.stdout.readline()
-        with cache.SyncCache.open(served) as shop:
-            assert None is shop.cache.node.resp_address
+def test_the_last_script_closes_the_port(served, port):
+    with worker(served) as first, worker(served) as second:
+        assert first.stdout.readline() == second.stdout.readline()
 
-            parent.kill()
+        first.communicate()
+        assert serves(port)
+        second.communicate()
+        assert not serves(port)
 
-            until(lambda: f"127.0.0.1:{port}" == shop.cache.node.resp_address)
+
+def test_the_last_worker_of_a_server_leaves_its_data_dir_sealed(served, port, tmp_path):
+    """Its container may end now, with the process of the ports."""
+    with worker(f"{served}&data_dir={tmp_path}/data", "gunicorn") as only:
+        only.stdout.readline()
+        with connect(port) as client:
+            client.set("a", 1)
+            only.communicate()
+
+            with closing(Life(tmp_path / "data/shop/store")) as life:
+                assert life.header.numbers[SEALED]
+            assert b"1" == client.get("a")
 
 
-async def test_closing_hands_the_port_over(served):
-    async with cache.open(served) as first, cache.open(served) as second:
-        assert (True, None) == (bool(first.node.resp_address), second.node.resp_address)
+@pytest.mark.parametrize(
+    "change", ["other", "shop&data_dir={0}/new", "shop&peers=127.0.0.1:{1}&secret=a-long-secret"]
+)
+def test_the_port_of_a_stopped_server_is_in_nobodys_way(folder, port, tmp_path, change):
+    name, _, options = change.format(tmp_path, free_port()).partition("&")
+    common = f"?directory={folder}&resp_bind=127.0.0.1:{port}&resp_password=none"
+    with worker(f"cluster://siblings/shop{common}&data_dir={tmp_path}/old", "gunicorn") as old:
+        old.stdout.readline()
+        connect(port).set("of", "old")
 
-        await first.close()
+    with cache.SyncCache.open(f"cluster://siblings/{name}{common}&{options}".rstrip("&")) as shop:
+        cache.SyncCache(shop.cache.node.map("resp:0")).set("of", b"new")
 
-        await asyncio.to_thread(until, lambda: second.node.resp_address)
+        assert b"new" == connect(port).get("of")
+
+
+@pytest.mark.parametrize("how", ["import", "command", "test"])
+def test_an_import_a_command_of_django_and_a_test_open_no_port(served, folder, tmp_path, how):
+    script = tmp_path / ("manage.py" if how == "command" else "script.py")
+    use = "" if how == "import" else "shop.start(); shop.set('tea', 1)"
+    script.write_text(f"import cache; shop = cache.SyncCache.open({served!r}); {use}")
+    own = {name: text for name, text in os.environ.items() if not name.startswith("CACHE_TEST")}
+
+    subprocess.run(
+        [sys.executable, script, "migrate"], env=own if how == "test" else None, check=True
+    )
+
+    assert [] == list(folder.rglob("member.lock"))
+
+
+SITE = """
+import django
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpResponse
+from django.urls import path
+
+settings.configure(
+    ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, INSTALLED_APPS=["cache.integrations.django.CacheGrid"],
+    CACHES={{"default": {{"BACKEND": "cache.integrations.django.Cache", "LOCATION": {url!r}}}}},
+)
+application = get_wsgi_application()
+from cache.integrations.django_redis import get_redis_connection
+urlpatterns = [path("", lambda _: HttpResponse(get_redis_connection("default").incr("n")))]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--preload", "--no-sendfile"])
+def test_a_django_site_has_the_port_from_its_load_on(served, port, tmp_path, option):
+    """Each request ends its worker."""
+    (tmp_path / "shop_site.py").write_text(SITE.format(url=served))
+    address = f"127.0.0.1:{free_port()}"
+    command = [
+        sys.executable,
+        "-m",
+        "gunicorn",
+        "shop_site",
+        "-b",
+        address,
+        "--max-requests=1",
+        option,
+    ]
+    with subprocess.Popen(command, cwd=tmp_path) as server:
+        try:
+            until(lambda: serves(port))
+            with connect(port) as client:
+                number = client.client_id()
+                counts = [
+                    (urlopen(f"http://{address}/").read(), client.incr("n")) for _ in range(2)
+                ]
+
+                assert ([(b"1", 2), (b"3", 4)], number) == (counts, client.client_id())
+        finally:
+            server.terminate()
 
 
 def test_another_program_on_the_port_is_logged_and_the_cache_goes_on(served, port, caplog):
     with socket.create_server(("127.0.0.1", port)) as other, cache.SyncCache.open(served) as shop:
         shop.set("tea", 3)
-        until(lambda: "takeover.failed name=resp_port" in caplog.text)
+        until(lambda: "ports.taken: resp_bind=" in caplog.text)
         assert 3 == shop.get("tea")
 
         other.close()
 
         until(lambda: serves(port))
-    assert 1 == caplog.text.count("takeover.failed")
+    assert 1 == caplog.text.count("ports.taken")
 
 
 def test_with_a_secret_the_port_is_open_only_by_name(url):

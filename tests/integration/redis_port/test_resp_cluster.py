@@ -64,7 +64,7 @@ async def test_increments_through_all_members_are_each_counted_once(cluster: Tes
     assert await joined[0].map("resp:0").get("n") == 3000
 
 
-async def check_a_pipeline_across_slots(cluster: TestCluster) -> None:
+async def check_a_pipeline(cluster: TestCluster) -> None:
     keys, address = [b"k%d" % number for number in range(40)], address_of(cluster, 0)
     async with RawClient(address) as client, RawClient(address) as waiter:
         await waiter.send(encode(b"BLPOP", b"list", b"0"))
@@ -88,7 +88,7 @@ async def check_a_pipeline_across_slots(cluster: TestCluster) -> None:
 
 @cluster_test("sockets", size=1, resp_bind="127.0.0.1:0")
 async def test_a_lone_member_runs_a_pipeline_in_order(cluster: TestCluster) -> None:
-    await check_a_pipeline_across_slots(cluster)
+    await check_a_pipeline(cluster)
 
     await cluster.add_member()
     await cluster.wait_for_convergence()
@@ -98,8 +98,8 @@ async def test_a_lone_member_runs_a_pipeline_in_order(cluster: TestCluster) -> N
 
 
 @cluster_test("sockets", size=2, replica_count=1, resp_bind="127.0.0.1:0")
-async def test_a_pipeline_keeps_its_order_between_own_and_other_keys(cluster: TestCluster) -> None:
-    await check_a_pipeline_across_slots(cluster)
+async def test_a_pipeline_keeps_its_order_with_one_replica(cluster: TestCluster) -> None:
+    await check_a_pipeline(cluster)
 
 
 @cluster_test("sockets", size=3, resp_bind="127.0.0.1:0")

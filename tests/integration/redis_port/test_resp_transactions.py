@@ -22,8 +22,8 @@ from cache.testing import RecordingStore, TestCluster, cluster_test, run_cluster
 from tests.support.inside import forbid_tunnels, node_of, run_on
 
 OK = b"OK"
-HIT = "EVAL return(redis.call('incr',KEYS[1])) 1 {t}hits"
-TRANSFER = "MULTI; DECR {t}a; INCR {t}b; EXEC"
+HIT = "EVAL return(redis.call('incr',KEYS[1])) 1 hits"
+TRANSFER = "MULTI; DECR a; INCR b; EXEC"
 
 
 class Session:
@@ -57,7 +57,7 @@ class Session:
 
 
 async def roles(cluster: TestCluster) -> tuple[int, int, int]:
-    """Return the owner and the backup of the hash tag `t`, and the third member."""
+    """Return the owner and the backup of database 0, and the third member."""
     await cluster.member(0).map("resp:0").set("t", 0)
     owner = await cluster.owner_of(node_of(cluster, 0).map("resp:0").partition_of("t"))
     (backup,) = set(await cluster.copies("resp:0", "t")) - {owner}
@@ -75,7 +75,7 @@ def test_transactions_are_atomic_and_take_effect_once_through_a_crash(seed: int)
     async def scenario(cluster: TestCluster) -> None:
         owner, backup, third = await roles(cluster)
         victim, survivor = (backup, owner) if seed % 4 == 3 else (owner, backup)
-        await Session(cluster, third).ask("MSET {t}a 0 {t}b 0 {t}hits 0")
+        await Session(cluster, third).ask("MSET a 0 b 0 hits 0")
 
         async def repeat(index: int, lines: str, *, kills: bool = False) -> list[Any]:
             session, replies = Session(cluster, index), []
@@ -88,8 +88,8 @@ def test_transactions_are_atomic_and_take_effect_once_through_a_crash(seed: int)
         async def increment_watching() -> list[int]:
             session, stored = Session(cluster, third), list[int]()
             while len(stored) < rounds:
-                value = int(await session.ask("WATCH {t}hits; GET {t}hits")) + 1
-                reply = await session.ask(f"MULTI; SET {{t}}c 1; SET {{t}}hits {value}; EXEC")
+                value = int(await session.ask("WATCH hits; GET hits")) + 1
+                reply = await session.ask(f"MULTI; SET c 1; SET hits {value}; EXEC")
                 assert reply in ([OK, OK], None)
                 stored += [value] if reply == [OK, OK] else []
             return stored
@@ -97,9 +97,9 @@ def test_transactions_are_atomic_and_take_effect_once_through_a_crash(seed: int)
         near, far, seen, scripted, plain, watched = await asyncio.gather(
             repeat(survivor, TRANSFER),
             repeat(third, TRANSFER),
-            repeat(third, "MULTI; GET {t}a; GET {t}b; EXEC"),
+            repeat(third, "MULTI; GET a; GET b; EXEC"),
             repeat(third, HIT),
-            repeat(survivor, "INCR {t}hits", kills=True),
+            repeat(survivor, "INCR hits", kills=True),
             increment_watching(),
         )
 
@@ -117,7 +117,7 @@ async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
     """The retry must neither run again, nor take its own write for a conflict with WATCH."""
     owner, backup, third = await roles(cluster)
     session = Session(cluster, third)
-    await session.ask("WATCH {t}a")
+    await session.ask("WATCH a")
     forbid_tunnels(cluster)
 
     def cut_and_apply(run: RunCommands, *arguments: Any, apply: Any = RunCommands.apply) -> Any:
@@ -126,11 +126,11 @@ async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
         return apply(run, *arguments)
 
     async def is_copied() -> bool:
-        return backup in await cluster.copies("resp:0", "{t}b")
+        return backup in await cluster.copies("resp:0", "b")
 
     async def overtake() -> None:
         await cluster.eventually(is_copied, within=1.0)
-        await Session(cluster, backup).ask("INCRBY {t}b 10")
+        await Session(cluster, backup).ask("INCRBY b 10")
         await cluster.kill(owner)
         cluster.heal()
 
@@ -138,7 +138,7 @@ async def test_a_transaction_whose_response_is_lost_returns_its_first_replies(
         replies, _ = await asyncio.gather(session.ask(TRANSFER), overtake())
 
     assert [-1, 1] == replies
-    assert [b"-1", b"11"] == await session.ask("MGET {t}a {t}b")
+    assert [b"-1", b"11"] == await session.ask("MGET a b")
 
 
 @cluster_test("simulated", size=3, partition_count=8)
@@ -149,8 +149,8 @@ async def test_a_transaction_that_dies_with_its_owner_is_never_seen(cluster: Tes
 
     async def read() -> object:
         await cluster.sleep(0.02)
-        assert [owner] == await cluster.copies("resp:0", "{t}b")
-        return await Session(cluster, third).ask("MULTI; GET t; GET {t}a; GET {t}b; EXEC")
+        assert [owner] == await cluster.copies("resp:0", "b")
+        return await Session(cluster, third).ask("MULTI; GET t; GET a; GET b; EXEC")
 
     async def crash() -> None:
         await cluster.sleep(0.1)
@@ -166,52 +166,43 @@ async def test_a_transaction_that_dies_with_its_owner_is_never_seen(cluster: Tes
 async def test_a_transaction_that_cannot_be_atomic_changes_nothing(cluster: TestCluster) -> None:
     session = Session(cluster, 0)
     for lines, error in {
-        "MULTI; SET a 1; INCR b; EXEC": "CROSSSLOT",
-        "MULTI; SET a 1; SET b 1 nx; EXEC": "CROSSSLOT",
-        "MULTI; SET a 1; SET b 1 xx; EXEC": "CROSSSLOT",
-        "MULTI; SET a 1; SET b 1 get; EXEC": "CROSSSLOT",
-        f"MULTI; SET a 1; {HIT}; EXEC": "CROSSSLOT",
-        "WATCH b; MULTI; SET a 1; EXEC": "CROSSSLOT",
-        "WATCH b; MULTI; SET a 1; GET b; EXEC": "CROSSSLOT",
-        f"WATCH b; MULTI; {HIT}; EXEC": "CROSSSLOT",
-        "MSETNX a 1 b 1": "CROSSSLOT",
-        "RENAME {}a {}b": "CROSSSLOT",
         "SELECT 1; WATCH a; SELECT 0; MULTI; SET a 1; EXEC": "one database",
-        "MULTI; SET a 1; FLUSHDB; EXEC": "EXECABORT",
+        "MULTI; SET a 1; FLUSHALL; EXEC": "EXECABORT",
         "MULTI; SET a 1; COPY a {a}b DB 0; EXEC": "EXECABORT",
         f"MULTI; SET a 1; MGET{' a' * KEYS_MAX}; EXEC": "EXECABORT",
         f"WATCH a{' a' * KEYS_MAX}; MULTI; SET a 1; EXEC": "EXECABORT",
         "MULTI; SETRANGE a 3000 x; COPY a {a}b; EXEC": "value_bytes_max",
         "MULTI; SETRANGE a 2000 x; MGET a a a; EXEC": "value_bytes_max",
-        "EVAL redis.call('set','b',1) 1 a": "CROSSSLOT",
-        "BLPOP a b 1": "CROSSSLOT",
+        f"MULTI; SET a 1; SET b {'x' * 3000}; GET b; EXEC": "value_bytes_max",
+        f"MSET{' a 1' * (KEYS_MAX + 1)}": "split it",
         "CONFIG SET appendonly yes": "cannot change",
     }.items():
         assert error in (await session.ask(lines)).text
         assert 0 == await session.ask("DBSIZE")
 
 
-@cluster_test("simulated", size=1)
-async def test_crossslot_advises_a_pipeline_only_where_it_helps(cluster: TestCluster) -> None:
-    session = Session(cluster, 0)
-    for lines, helps in {
-        "MULTI; INCR a; INCR b; EXEC": True,
-        "MULTI; RENAME a {a}b; INCR b; EXEC": True,
-        "MULTI; COPY a b; EXEC": True,
-        "RENAME a b": False,
-        "MSETNX a 1 b 1": False,
-        "MULTI; RENAME a b; INCR b; EXEC": False,
-        "WATCH b; MULTI; INCR a; EXEC": False,
-    }.items():
-        error = (await session.ask(lines)).text
-
-        assert "hash tag" in error
-        assert helps == ("without MULTI" in error), lines
+@cluster_test("simulated", size=3)
+async def test_any_keys_of_a_database_are_atomic_together_through_any_member(
+    cluster: TestCluster,
+) -> None:
+    for index in range(3):
+        session = Session(cluster, index)
+        for lines, reply in {
+            "MULTI; FLUSHDB; SET a 1; INCR b; DBSIZE; EXEC": [OK, OK, 1, 2],
+            "WATCH b; MULTI; RENAME a c; KEYS c*; EXEC": [OK, [b"c"]],
+            "MSETNX a 1 b 1": 0,
+            "EVAL return(redis.call('incr','undeclared')) 0": 1,
+            "RPUSH y 7; BLPOP x y 1": [b"y", b"7"],
+            "MULTI; DEL b undeclared; RANDOMKEY; SCAN 0; EXEC": [2, b"c", [b"0", [b"c"]]],
+        }.items():
+            assert reply == await session.ask(lines), lines
 
 
 @cluster_test("simulated", size=2, limits=LimitsConfig(memory_bytes_max=2**20), partition_count=8)
 async def test_info_counts_hits_misses_and_evictions(cluster: TestCluster) -> None:
-    session = Session(cluster, 0)
+    session = Session(
+        cluster, await cluster.owner_of(node_of(cluster, 0).map("resp:1").partition_of(""))
+    )
     for key in range(8):
         await session.ask(f"SELECT {key % 2}; SET {key} 1; GET {key}; MGET {key} absent")
     before = await session.ask("INFO stats")
@@ -223,15 +214,6 @@ async def test_info_counts_hits_misses_and_evictions(cluster: TestCluster) -> No
     assert 0 == parse_info(before.decode()).evicted < parse_info(after.decode()).evicted
 
 
-@cluster_test("simulated", size=1, limits=LimitsConfig(value_bytes_max=4096))
-async def test_a_batch_that_fails_in_one_partition_has_an_unknown_outcome(
-    cluster: TestCluster,
-) -> None:
-    reply = await Session(cluster, 0).ask(f"MULTI; SET a 1; SET b {'x' * 3000}; GET b; EXEC")
-
-    assert isinstance(reply, Doubt)
-
-
 @cluster_test("simulated", size=3, partition_count=8)
 async def test_a_transaction_invalidates_its_members_near_cache(cluster: TestCluster) -> None:
     _, _, third = await roles(cluster)
@@ -241,7 +223,7 @@ async def test_a_transaction_invalidates_its_members_near_cache(cluster: TestClu
         near, seen = node_of(cluster, third).map("resp:0", near_cache=NearCache()), []
         for _ in range(3):
             await session._ask(TRANSFER)
-            seen.append(await near.get("{t}b"))
+            seen.append(await near.get("b"))
         return seen
 
     assert [1, 2, 3] == await run_on(cluster, third, read_around_transfers)
@@ -271,7 +253,7 @@ def test_a_transaction_that_only_the_second_backup_has_stays_whole(seed: int, st
     """Unless it was acknowledged, it may be gone. A stalled caller retries late."""
 
     async def scenario(cluster: TestCluster) -> None:
-        await Session(cluster, 0).ask("MSET {t}a 0 {t}b 0")
+        await Session(cluster, 0).ask("MSET a 0 b 0")
         node, indexes = node_of(cluster, 0), {one.id: one.index for one in cluster.members}
         row = node.partition_table().assignments[node.map("resp:0").partition_of("t")]
         owner, heir, second = (indexes[one] for one in row.replicas)
@@ -283,7 +265,7 @@ def test_a_transaction_that_only_the_second_backup_has_stays_whole(seed: int, st
             await cluster.sleep(0.005)
             await cluster.pause(caller)
             await cluster.kill(owner)
-            await asyncio.gather(Session(cluster, heir).ask("INCRBY {t}a 0"), wake())
+            await asyncio.gather(Session(cluster, heir).ask("INCRBY a 0"), wake())
 
         async def wake() -> None:
             await cluster.sleep(stall)
@@ -295,7 +277,7 @@ def test_a_transaction_that_only_the_second_backup_has_stays_whole(seed: int, st
 
         assert crashed is None
         assert not stall or [-1, 1] == replies
-        values = await Session(cluster, heir).ask("MGET {t}a {t}b")
+        values = await Session(cluster, heir).ask("MGET a b")
         assert [b"-1", b"1"] == values or ([b"0", b"0"] == values and replies != [-1, 1])
 
     run_cluster(scenario, size=4, replica_count=3, partition_count=4, seed=seed)
@@ -325,20 +307,20 @@ def test_a_delete_removes_a_row_that_is_not_in_memory(
 
 @cluster_test("simulated", size=1)
 async def test_a_change_of_one_watched_key_aborts_the_transaction(cluster: TestCluster) -> None:
-    reply = await Session(cluster, 0).ask(f"WATCH {{t}}a {{t}}b; SET {{t}}b 1; {TRANSFER}")
+    reply = await Session(cluster, 0).ask(f"WATCH a b; SET b 1; {TRANSFER}")
 
     assert reply is None
 
 
 @cluster_test("simulated", size=1)
 async def test_a_second_watch_of_a_key_does_not_hide_its_change(cluster: TestCluster) -> None:
-    reply = await Session(cluster, 0).ask(f"WATCH {{t}}a; SET {{t}}a 1; WATCH {{t}}a; {TRANSFER}")
+    reply = await Session(cluster, 0).ask(f"WATCH a; SET a 1; WATCH a; {TRANSFER}")
 
     assert reply is None
 
 
 @cluster_test("simulated", size=1)
-async def test_a_transaction_that_only_reads_may_watch_several_partitions(
+async def test_a_transaction_that_only_reads_may_watch_keys(
     cluster: TestCluster,
 ) -> None:
     session = Session(cluster, 0)
@@ -351,28 +333,6 @@ async def test_a_transaction_that_only_reads_may_watch_several_partitions(
         "WATCH a b; DEL a; MULTI; GET a; EXEC": None,
     }.items():
         assert reply == await session.ask(lines), lines
-
-
-@cluster_test("simulated", size=3, partition_count=8, replica_count=1)
-async def test_a_read_never_sees_a_write_that_follows_the_change_of_a_watched_key(
-    cluster: TestCluster,
-) -> None:
-    """The watched key changes while the read travels, so a check before the read would miss it."""
-    shared = node_of(cluster, 0).map("resp:0")
-    keys = {await cluster.owner_of(shared.partition_of(str(key))): key for key in range(40)}
-    watched, read = keys[0], keys[1]
-    reader, writer = Session(cluster, 0), Session(cluster, 2)
-    await writer.ask(f"MSET {watched} old {read} old")
-    await reader.ask(f"GET {read}; WATCH {watched}; MULTI; GET {read}")
-    cluster.link(0, 1, latency=0.1)
-
-    async def overtake() -> None:
-        await cluster.sleep(0.02)
-        await writer.ask(f"SET {watched} new; SET {read} new")
-
-    reply, _ = await asyncio.gather(reader.ask("EXEC"), overtake())
-
-    assert reply is None
 
 
 @cluster_test("simulated", size=1)

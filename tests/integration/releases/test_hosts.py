@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from unittest.mock import patch
+from urllib.parse import quote, urlencode
 
 import pytest
+from redis import ResponseError
 
 import cache
-from tests.integration.releases.application import REDIS_PORT, Table, stores
+from cache.upgrades import redis_databases
+from cache.urls import cluster_config
+from tests.integration.hosts.members import with_member
+from tests.integration.releases.application import REDIS_PORT, SECRET, Table, redis_client, stores
 from tests.integration.releases.checks import (
+    check_entries,
+    check_redis_database,
     check_store,
     check_structures,
     check_unfinished_write,
@@ -43,3 +52,26 @@ async def test_hosts_that_return_at_once_also_have_their_locks_and_unfinished_wr
             await check_unfinished_write(shop.node, facts, through)
             with pytest.raises(cache.LockTimeoutError):
                 await shop.node.map("users").lock("held", wait=0).acquire()
+
+
+async def test_a_redis_database_that_does_not_fit_is_refused_and_kept(tmp_path: Path) -> None:
+    """The share is lowered, because the fixture's database is smaller than the least limit."""
+    with stopped_hosts("c91d1159/three_hosts", tmp_path) as (urls, _):
+        configs = [
+            cluster_config(f"{url}&{urlencode(REDIS_PORT | {'secret': SECRET}, quote_via=quote)}")
+            for url in urls
+        ]
+        with patch.object(redis_databases, "DATABASES_SHARE", 1e-9):
+            nodes = [with_member(config) for config in configs]
+            try:
+                await asyncio.gather(*(node.start() for node in nodes))
+                await check_entries(nodes[0].map("shop"))
+                async with redis_client(nodes[0], database=3) as client:
+                    for call in (client.get(b"\xff"), client.delete("hash")):
+                        with pytest.raises(ResponseError, match="memory_bytes_max="):
+                            await call
+            finally:
+                await asyncio.gather(*(node.close() for node in nodes))
+
+        async with workers(urls, **REDIS_PORT) as (shop, *_):
+            await check_redis_database(shop.node)

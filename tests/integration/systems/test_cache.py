@@ -124,7 +124,14 @@ def test_the_dashboard_shows_the_maps(programs, url, folder):
         assert 'map="shop"' in fetch(f"{address}metrics", Authorization=f"Bearer {token}")
 
 
-def test_a_worker_serves_the_http_port(url):
+@pytest.mark.skipif(sys.platform != "win32", reason="other systems have a process for the ports")
+def test_windows_refuses_the_ports_of_siblings_by_name(url):
+    with pytest.raises(ConfigError, match="cache dashboard"):
+        SyncCache.open(f"{url}&http_bind=127.0.0.1:{free_port()}")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="see above")
+def test_a_host_serves_the_http_port(url):
     with SyncCache.open(f"{url}&http_bind=127.0.0.1:{(port := free_port())}") as shop:
         shop.set("price", 3)
 

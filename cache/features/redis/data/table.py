@@ -143,3 +143,11 @@ def apply(
 def changes_rows(name: bytes) -> bool:
     """Return whether a command, by its name in lower case, may write."""
     return name not in (b"object", b"xinfo") and "readonly" not in _ALL[name].flags
+
+
+def keys_of(words: list[bytes]) -> list[bytes]:
+    """Return the keys that a command names. A malformed one has none."""
+    try:
+        return find(_ALL, words).keys_of(words)
+    except CommandError:
+        return []

@@ -12,10 +12,10 @@ from cache.features.redis.data.group import CommandGroup
 from cache.features.redis.data.keys import type_
 from cache.features.redis.database import Database
 from cache.features.redis.patterns import matcher
-from cache.features.redis.replies import OK, CommandError, Reply, SimpleString
+from cache.features.redis.replies import OK, Reply, SimpleString
 from cache.features.redis.values import from_key
-from cache.store.addresses import locate
-from cache.store.schema import MAP_SHIFT
+from cache.store.addresses import IN_SHARD
+from cache.store.schema import MAP_SHIFT, PROBE_BITS
 from cache.values.codec import decode_key
 
 WHOLE: Final = CommandGroup("generic")
@@ -23,15 +23,13 @@ WHOLE: Final = CommandGroup("generic")
 PAGE: Final = 4096
 KEY_BYTES: Final = 1024
 """A key takes as long as that many bytes take to copy."""
-
-ONE_HOST: Final = "ERR on several hosts, send a command on all keys outside MULTI and scripts"
+CLUSTER_KEY_BYTES: Final = 8 * KEY_BYTES
+"""A member has less time, because it must renew its lease."""
 
 
 def _page(db: Database, after: int, count: int) -> tuple[list[bytes], int | None]:
-    if db.is_replicated:
-        raise CommandError(ONE_HOST)
     page, rest = db.rows.keys(db.name, after, count, b"", db.now)
-    db.charge(KEY_BYTES * len(page))
+    db.charge((CLUSTER_KEY_BYTES if db.is_replicated else KEY_BYTES) * len(page))
     return page, rest
 
 
@@ -55,6 +53,8 @@ def keys(db: Database, words: list[bytes]) -> Reply:
 @WHOLE.read("dbsize", 1, "1.0.0", keys=NO_KEYS)
 def dbsize(db: Database, words: list[bytes]) -> Reply:
     """Count the keys."""
+    if db.rows.first_due() > db.now:
+        return db.rows.totals_of(db.name).entries
     return sum(1 for _ in _encoded_keys(db))
 
 
@@ -62,7 +62,7 @@ def dbsize(db: Database, words: list[bytes]) -> Reply:
 def randomkey(db: Database, words: list[bytes]) -> Reply:
     """Return some key."""
     random = Random(db.seed())
-    near = _names(_page(db, random.randrange(1 << MAP_SHIFT), 16)[0])
+    near = _names(_page(db, (db.at(random.randbytes(8))[2] & IN_SHARD) << PROBE_BITS, 16)[0])
     return random.choice(names) if (names := near or _names(_encoded_keys(db))) else None
 
 
@@ -84,6 +84,6 @@ def flushdb(db: Database, words: list[bytes]) -> Reply:
     """Empty the database."""
     check_flush(words)
     for key in list(_encoded_keys(db)):
-        db.rows.remove(locate(db.name, key), db.now)
+        db.rows.remove(db.locate(db.name, key), db.now)
     db.rows.end_loads(db.name, b"")
     return OK

@@ -61,7 +61,7 @@ async def _page(client: Client, cursor: int, count: int) -> tuple[int, list[str 
 async def randomkey(client: Client, words: list[bytes]) -> Reply:
     """RANDOMKEY; scans from a random cursor to the end, and then from the start."""
     rng = Random(client.shared.counts.commands.value)
-    cursor = client.shared.keyspace.random_cursor(client.map.name, rng)
+    cursor = client.shared.keyspace.cursor_of(client.map.name, rng.randbytes(8))
     ends = 0
     while ends < 2:
         cursor, listed = await _page(client, cursor, 1)

@@ -26,7 +26,6 @@ from cache.features.redis.values import WRONG_TYPE, as_text, text_of, to_key
 from cache.ports.redis.client import Client
 from cache.ports.redis.commands.transactions import run_alone
 from cache.ports.redis.running import run_commands, run_for_each
-from cache.ports.redis.transaction import SlotCommands
 from cache.values.durations import DEFAULT
 from cache.values.entries import ABSENT, UNKNOWN
 
@@ -86,9 +85,11 @@ async def mget(client: Client, words: list[bytes]) -> Reply:
 
 
 async def copy(client: Client, words: list[bytes]) -> Reply:
-    """COPY source destination [DB index] [REPLACE]; takes two steps to another slot or database."""
+    """COPY source destination [DB index] [REPLACE]; takes two steps to another database, or with a store."""
     (database, replaces), (source, target) = copy_options(words[3:]), words[1:3]
-    if database in (None, client.database) and client.locate(source)[0] == client.locate(target)[0]:
+    if database in (None, client.database) and not await client.shared.keyspace.has_store(
+        client.map
+    ):
         return await run_alone(client, _ROWS["copy"], words[:3] + [b"replace"] * replaces)
     (dumped,) = await run_for_each(client, b"step.dump", [source])
     if not isinstance(dumped, Encoded) or dumped.data.startswith(b"-"):
@@ -97,8 +98,7 @@ async def copy(client: Client, words: list[bytes]) -> Reply:
     has_store = client.shared.keyspace.has_store
     with_tags = not (await has_store(client.map) or await has_store(of))  # See `stored.py`.
     restore = [b"step.restore", target, _content(dumped), b"1" * replaces, b"1" * with_tags]
-    part = SlotCommands({target: client.shared.keyspace.at(of, target)}, [restore])
-    return (await run_commands(client, part, of=of) or [0])[0]
+    return (await run_commands(client, [restore], of=of) or [0])[0]
 
 
 def _content(bulk: Encoded) -> bytes:

@@ -1,16 +1,9 @@
-"""`MULTI`, `EXEC` and `WATCH`: collects commands, and runs those of a slot in one operation.
-
-A hash tag chooses a key's slot, and one host has only one.
-A transaction on one slot is atomic. Clients wrap plain batches in `MULTI`, so a transaction may span
-slots if it only reads, overwrites, deletes and sets expiries. Such a batch is atomic in each slot,
-and safe to repeat. It may watch keys only if it writes nothing. Any other transaction that spans slots
-is rejected before anything runs.
-"""
+"""`MULTI`, `EXEC` and `WATCH`: collects commands, and runs them in one operation."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Coroutine, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -18,11 +11,9 @@ from cache.errors import CacheError, IndeterminateError
 from cache.features.redis.command import ALL_KEYS, CommandHandler, RespCommand, command
 from cache.features.redis.data.keys import ONE_DATABASE
 from cache.features.redis.data.table import ON_ALL_KEYS
-from cache.features.redis.data.whole import ONE_HOST
 from cache.features.redis.replies import (
     OK,
     CommandError,
-    Encoded,
     ErrorReply,
     NullArray,
     Reply,
@@ -32,25 +23,19 @@ from cache.features.redis.replies import (
 from cache.ports.redis.client import Client
 from cache.ports.redis.commands import connection, pubsub, scripts, server
 from cache.ports.redis.parser import ARGUMENT_OVERHEAD
-from cache.ports.redis.running import run_commands, run_for_each, run_parts
-from cache.ports.redis.transaction import SlotCommands, Transaction
+from cache.ports.redis.running import run_commands, run_for_each
+from cache.ports.redis.transaction import Transaction
 
-KEYS_MAX: Final = 4096
-"""Keys that the commands of one slot may name, because their owner commits them without a pause."""
+KEYS_MAX: Final = 16_384
+"""Keys that a transaction may name in a cluster. Their owner must not be busy for the length of its lease."""
 
 WORDS_MAX: Final = 250_000
 """Words of all commands of a transaction."""
 
-DIVISIBLE: Final = ("del", "exists", "mget", "mset", "touch", "unlink")
-"""Commands that may name keys of several slots."""
+DIVISIBLE: Final = ("del", "exists", "mset", "touch", "unlink")
+"""Commands that a database with a store runs for one key after the other."""
 
 QUEUED: Final = SimpleString(b"QUEUED")
-
-REPEATABLE: Final = (
-    *("del", "unlink", "mset", "setex", "psetex"),
-    *("expire", "expireat", "pexpire", "pexpireat", "persist"),
-)
-"""Writes that a batch may contain, besides an unconditional `SET`."""
 
 _WITHOUT_KEYS: Final[Mapping[bytes, CommandHandler]] = {
     b"echo": connection.echo,
@@ -108,25 +93,26 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
     Raises:
         CommandError: the command cannot be in a transaction, or the transaction is too large.
     """
-    if not client.transaction.is_rejected:
+    if not (transaction := client.transaction).is_rejected:
         row = ON_ALL_KEYS.get(words[0].lower(), row)
-        if words[0].lower() in ON_ALL_KEYS and client.shared.keyspace.is_replicated:
-            raise CommandError(ONE_HOST)
         if row.apply is None and words[0].lower() not in _WITHOUT_KEYS:
             raise CommandError(
                 f"ERR '{row.name}' cannot be in a transaction; send it outside MULTI"
             )
         if _names_database(row, words):
             raise CommandError(ONE_DATABASE)
-        _count(client, client.transaction, words)
+        _count(client, transaction, words)
         try:
             words = scripts.with_script(client, row, words)
         except CommandError as error:  # As in Redis, the other commands run.
-            client.transaction.commands.append((ErrorReply(str(error)), []))
+            transaction.commands.append(ErrorReply(str(error)))
             return QUEUED
-        client.transaction.size_bytes += len(words[1]) if row.group == "scripting" else 0
-        for slot in _add(client, client.transaction, row, words):
-            _check_key_count(client, client.transaction.parts[slot].key_count)
+        transaction.size_bytes += len(words[1]) if row.group == "scripting" else 0
+        transaction.commands.append(None if row.apply else words)
+        if row.apply:
+            transaction.on_rows.append(words)
+            transaction.key_count += len(row.keys_of(words))
+            _check_key_count(client, transaction.key_count)
     return QUEUED
 
 
@@ -146,15 +132,27 @@ async def exec_(client: Client, words: list[bytes]) -> Reply:
 
 async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
     """Run one command on rows, as a transaction of its own."""
-    transaction = Transaction()
-    _add(client, transaction, row, scripts.with_script(client, row, words))
-    _check_slots(transaction)
-    if len(transaction.parts) > 1:
-        return (await _assemble(client, transaction, await _run_batch(client, transaction)))[0]
-    (part,) = transaction.parts.values()
-    replies = await run_commands(client, part)
+    keys = row.keys_of(words)
+    _check_key_count(client, len(keys))
+    if keys[1:] and row.name in DIVISIBLE and await client.shared.keyspace.has_store(client.map):
+        return await _run_divided(client, row, words)
+    replies = await run_commands(client, [scripts.with_script(client, row, words)])
     assert replies is not None, "no key is watched"
     return replies[0]
+
+
+async def _run_divided(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+    step, replies = row.keys[2], list[Any]()  # Any: counts, or `OK`
+    if (len(words) - 1) % step:
+        raise CommandError(f"ERR wrong number of arguments for '{row.name}' command")
+    for first in range(1, len(words), step):
+        try:
+            replies.append(await run_alone(client, row, [words[0], *words[first : first + step]]))
+        except CacheError as error:
+            if replies:
+                raise IndeterminateError(f"a part of the request failed: {error}") from error
+            raise
+    return sum(replies) if isinstance(replies[0], int) else replies[0]
 
 
 # -- collecting ----------------------------------------------------------------------------------
@@ -162,39 +160,6 @@ async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Rep
 
 def _names_database(row: RespCommand, words: list[bytes]) -> bool:
     return row.name == "copy" and b"DB" in map(bytes.upper, words[3:])
-
-
-def _add(
-    client: Client, transaction: Transaction, row: RespCommand, words: list[bytes]
-) -> list[int]:
-    """Add a command to a transaction, and return its slots. `MSET` and the like may be split by key."""
-    raws, step = row.keys_of(words), row.keys[2]
-    if row.apply is not None and (not raws or (row.name == "mset" and len(words) % 2 == 0)):
-        raws = raws[:1] or [b""]  # It has to run somewhere, if only to report its error.
-    located = [client.locate(raw) for raw in raws]
-    slots = [slot for slot, _ in located]
-    is_spread = len(set(slots)) > 1
-    is_split = is_spread and row.name in DIVISIBLE
-    for at, (raw, (slot, place)) in enumerate(zip(raws, located, strict=True)):
-        part = transaction.parts.setdefault(slot, SlotCommands())
-        part.keys[raw] = place
-        part.key_count += 1
-        if is_split:
-            part.commands.append([words[0], *words[1 + at * step : 1 + (at + 1) * step]])
-        elif at == 0:
-            part.commands.append(words)
-    transaction.commands.append((words, slots if is_split else slots[:1]))
-    transaction.has_writes |= bool(raws) and "readonly" not in row.flags
-    if raws and not is_split and (is_spread or not _is_repeatable(row, words)):
-        transaction.indivisible = row.name.upper()
-        transaction.needs_hash_tag |= is_spread and row.name != "copy"
-    return slots
-
-
-def _is_repeatable(row: RespCommand, words: list[bytes]) -> bool:
-    if row.name == "set":
-        return not any(word.upper() in (b"NX", b"XX", b"GET") for word in words[3:])
-    return "readonly" in row.flags or row.name in REPEATABLE
 
 
 def _count(client: Client, transaction: Transaction, words: list[bytes]) -> None:
@@ -209,7 +174,7 @@ def _count(client: Client, transaction: Transaction, words: list[bytes]) -> None
 
 def _check_key_count(client: Client, count: int) -> None:
     if count > KEYS_MAX and client.shared.keyspace.is_replicated:
-        raise CommandError(f"ERR the transaction names over {KEYS_MAX} keys of a slot; split it")
+        raise CommandError(f"ERR on several hosts, a request may name {KEYS_MAX} keys; split it")
 
 
 # -- running -------------------------------------------------------------------------------------
@@ -217,64 +182,22 @@ def _check_key_count(client: Client, count: int) -> None:
 
 async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
     """Return the replies of a transaction, or None if a watched key has changed."""
-    parts = transaction.parts
-    for database, raw in transaction.watched:
-        if database != client.database:
-            raise CommandError(
-                "ERR not applied: a transaction has one database; SELECT before WATCH"
-            )
-        slot, place = client.locate(raw)
-        parts.setdefault(slot, SlotCommands()).keys[raw] = place
-        if transaction.has_writes:
-            transaction.indivisible, transaction.needs_hash_tag = "WATCH", True
-    if len(parts) > 1 and await client.shared.keyspace.has_store(client.map):
-        raise CommandError(
-            "ERR not applied: this database has a store; use one key per transaction"
-        )
-    _check_slots(transaction)
+    if any(database != client.database for database, _ in transaction.watched):
+        raise CommandError("ERR not applied: a transaction has one database; SELECT before WATCH")
     client.charge(len(transaction.commands))
     watched = {raw: version for (_, raw), version in transaction.watched.items()}
-    if len(parts) == 1:
-        ((slot, part),) = parts.items()
-        if (replies := await run_commands(client, part, watched)) is None:
-            return None
-        return await _assemble(client, transaction, {slot: iter(replies)})
-    results = await _run_batch(client, transaction)
-    # A key that is unchanged after the reads was unchanged during them. Writes would need a lock.
-    if await run_for_each(client, b"step.version", list(watched)) != list(watched.values()):
+    on_rows: list[Reply] | None = []
+    if transaction.on_rows or watched:
+        on_rows = await run_commands(client, transaction.on_rows, watched)
+    if on_rows is None:
         return None
-    return await _assemble(client, transaction, results)
-
-
-def _check_slots(transaction: Transaction) -> None:
-    if len(transaction.parts) > 1 and transaction.indivisible:
-        other_remedy = "" if transaction.needs_hash_tag else ", or use a pipeline without MULTI"
-        raise CommandError(
-            f"CROSSSLOT not applied: with {transaction.indivisible}, all keys must be in one slot; "
-            "give them one hash tag, as in {user1}:a and {user1}:b" + other_remedy
-        )
-
-
-async def _run_batch(client: Client, transaction: Transaction) -> dict[int, Iterator[Reply]]:
-    parts = {slot: part for slot, part in transaction.parts.items() if part.commands}
-    return dict(zip(parts, map(iter, await run_parts(client, list(parts.values()))), strict=True))
-
-
-async def _assemble(
-    client: Client, transaction: Transaction, results: Mapping[int, Iterator[Reply]]
-) -> list[Reply]:
-    """Order the replies of the slots, and run the commands without keys."""
-    replies: list[Reply] = []
-    size = size_bytes(replies)
-    for words, slots in transaction.commands:
-        if isinstance(words, ErrorReply):
-            replies.append(words)
-        elif slots:
-            replies.append(_merge([next(results[slot]) for slot in slots]))
+    replies, results, size = list[Reply](), iter(on_rows), size_bytes([])
+    for one in transaction.commands:
+        if isinstance(one, list):
+            replies.append(await _run_without_keys(client, one))
         else:
-            replies.append(await _run_without_keys(client, words))
-        size += size_bytes(replies[-1])
-        _check_reply(client, size)
+            replies.append(one or next(results))
+        _check_reply(client, size := size + size_bytes(replies[-1]))
     return replies
 
 
@@ -288,14 +211,6 @@ async def _run_without_keys(client: Client, words: list[bytes]) -> Reply:
         raise
     except CacheError as error:
         return ErrorReply(f"ERR {error}")
-
-
-def _merge(shares: list[Any]) -> Reply:  # Any: replies of one type
-    """Combine the replies of a command that was split by key: add counts, and join arrays of one value."""
-    first: Reply = shares[0]
-    if len(shares) > 1 and isinstance(first, Encoded) and first.data.startswith(b"*1\r\n"):
-        return [Encoded(share.data[4:]) for share in shares]
-    return sum(shares) if isinstance(first, int) else first
 
 
 def _check_reply(client: Client, size: int) -> None:

@@ -17,6 +17,7 @@ from cache.features.topics.plain import TopicCounts
 from cache.ports.redis.client import Shared
 from cache.ports.redis.commands.shortcuts import mget
 from cache.ports.redis.connection import RespConnection
+from cache.ports.redis.groups import Groups
 from cache.runtime.clock import FrozenClock
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
@@ -118,7 +119,7 @@ class Setting:
             backlog=Backlog(LimitsConfig()),
         )
         self.shared = shared
-        self.connection = RespConnection(shared, self.scope, 1, {})
+        self.connection = RespConnection(shared, self.scope, Groups(self.scope), 1, {})
         self.wire = Wire()
         self.connection.connection_made(self.wire)
 
@@ -240,7 +241,9 @@ async def test_pipelines_share_one_round_and_finish_after_the_end_of_their_strea
     setting, wires = Setting(), [Wire() for _ in range(10)]
 
     for number, wire in enumerate(wires, 2):
-        connection = RespConnection(setting.shared, setting.scope, number, {})
+        connection = RespConnection(
+            setting.shared, setting.scope, Groups(setting.scope), number, {}
+        )
         connection.connection_made(wire)
         connection.data_received(b"PING\r\n" * ROUND_STEPS)
         assert connection.eof_received()

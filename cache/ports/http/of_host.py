@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, NoReturn
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.host_reports import observer_of
 from cache.errors import CacheError, ConfigError
+from cache.ports.host import OpenPort
 from cache.ports.http.dashboard import Dashboard
 from cache.ports.http.server import HttpPort
-from cache.ports.roles import OpenPort
 from cache.store.shards import BusyError
 from cache.store.stating import AT, ReadSettings
 
