@@ -228,6 +228,9 @@ class MemberRows(Rows):
             self.changes.append(EntryChange(*at, value, expiry, expiry, version))
         return is_done
 
+    def _put_all_plain(self, puts: Sequence[tuple[At, bytes, float]], now: float) -> bool:
+        return False  # Each row needs a version that its backups can take.
+
     def change_plain(
         self, at: At, change: Callable[[bytes], tuple[bytes, R]], now: float
     ) -> R | None:

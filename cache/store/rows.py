@@ -58,14 +58,15 @@ SHORT_BATCH: Final = 8
 IDLE_SLACK: Final = 9 / 8
 """A use keeps an entry for this many times `max_idle`, so that most reads need not write."""
 
+_NOT_PLAIN: Final = frozenset({COLLECTION, REFERS})
 _IS_PLAIN: Final = f"""not exists (select 1 from watched where number = ?1 >> {MAP_SHIFT})
     and not exists (select 1 from records where space = '{LOADS}' || ?5 and key = ?2)"""
 _PUT: Final = f"""
     insert or ignore into entries values (?1, nullif(?4, 9e999), ?4, null, ?6, null, null, iif({_IS_PLAIN}
-        and not exists (select 1 from entries where id > ?1 and id < ?1 + {PROBES}), ?2, null), ?3)
+        and not exists (select 1 from entries where id > ?1 and id < ?1 + {PROBES}), ?2, missed()), ?3)
     on conflict do update set value = ?3, deadline = ?4, expiry = null, version = max(version + 1, ?6)
-    where key = ?2 and terms is null and bulk is null and coalesce(due, 9e999) <= ?4"""
-"""A null key makes SQLite ignore the row. With `insert … select … where`, it would fill a temporary table."""
+    where iif(key = ?2 and terms is null and bulk is null and coalesce(due, 9e999) <= ?4, 1, missed())"""
+"""`missed` returns null, and a null key makes SQLite ignore the row. `insert … select` would fill a table."""
 _CHANGE: Final = f"""
     update entries set value = changed(value), version = max(version + 1, ?4)
     where id = ?1 and key = ?2 and terms is null and bulk is null and deadline > ?3
@@ -154,6 +155,9 @@ class Rows:
         """The argument and the result of the running `change_plain`."""
         # The garbage collector cannot see a connection's functions, so they must not hold its owner.
         connection.create_scalar_function("changed", partial(Rows._changed, weakref.proxy(self)), 1)
+        self._misses: set[None] = set()
+        connection.create_scalar_function("missed", partial(self._misses.add, None), 0)
+        self._run_many = connection.cursor().executemany
         self._shard = shard
         self._header = header
         self.settings = settings
@@ -338,14 +342,8 @@ class Rows:
     def put_plain(self, at: At, value: bytes, expiry: float, now: float, version: int = 0) -> bool:
         """Do what `put` does in one statement, unless anything else depends on the entry."""
         name, key, spot = at
-        settings = self.settings
-        if (
-            settings.has_rules
-            or len(value) >= LARGE_BYTES
-            or 2 * len(value) > settings.limit
-            or value[:1] in (COLLECTION, REFERS)
-            or (number := self.numbers.get(name)) is None
-        ):
+        number = self.numbers.get(name)
+        if number is None or value[:1] in _NOT_PLAIN or not self._may_be_plain(len(value)):
             return False
         header = self._header
         header.stamps[(spot & READ_MASK) >> STAMP_SHIFT] = header.new_stamp()
@@ -354,6 +352,37 @@ class Rows:
         row = (first, key, value, expiry, name, version or int(now * VERSIONS_PER_SECOND))
         self.run(_PUT, row)
         return self._changes() > 0
+
+    def put_many(self, puts: Sequence[tuple[At, bytes, float]], now: float) -> None:
+        """Call `put` without tags for keys of one map, each with its value and its expiry."""
+        if not self._put_all_plain(puts, now):
+            for at, value, expiry in puts:
+                self.put(at, value, expiry, (), now)
+
+    def _put_all_plain(self, puts: Sequence[tuple[At, bytes, float]], now: float) -> bool:
+        """Act like `put_plain`. After False, some of them may be stored."""
+        values, name = [one[1] for one in puts], puts[0][0][0]
+        sizes, number = [*map(len, values)], self.numbers.get(name)
+        if number is None or not self._may_be_plain(max(sizes)):
+            return False
+        if not _NOT_PLAIN.isdisjoint([value[:1] for value in values]):
+            return False
+        stamps, stamp = self._header.stamps, self._header.new_stamp()
+        first, version, rows = number << MAP_SHIFT, int(now * VERSIONS_PER_SECOND), []
+        for (_, key, spot), value, expiry in puts:
+            stamps[(spot & READ_MASK) >> STAMP_SHIFT] = stamp
+            rows.append(
+                (first | (spot & IN_SHARD) << PROBE_BITS, key, value, expiry, name, version)
+            )
+        self.written += sum(sizes) + len(puts) * (len(puts[0][0][1]) + ROW_BYTES)
+        self._misses.clear()
+        self._run_many(_PUT, rows)
+        return not self._misses
+
+    def _may_be_plain(self, size: int) -> bool:
+        return (
+            size < LARGE_BYTES and 2 * size <= self.settings.limit and not self.settings.has_rules
+        )
 
     def change_plain(
         self, at: At, change: Callable[[bytes], tuple[bytes, R]], now: float

@@ -116,6 +116,19 @@ class Database:
         else:
             self._put(key, value, self.expiry(ttl), ())
 
+    def put_all(self, pairs: Sequence[Sequence[bytes]]) -> None:
+        """Call `put` for each key and value."""
+        at, expiry = self.at, self.expiry()
+        puts = [(at(key), encode_value(value), expiry) for key, value in pairs]
+        sizes = [len(one[1]) for one in puts]
+        self._check_size(max(sizes))
+        self.charge(sum(sizes))
+        self.rows.put_many(puts, self.now)
+
+    def _check_size(self, size: int) -> None:
+        if size > (limit := self.context.value_bytes_max):
+            raise CodecError(f"value of {size} bytes is over limits.value_bytes_max={limit}")
+
     def update(self, key: bytes, value: bytes | int, old: Entry | None) -> None:
         """Store a value with the expiry and the tags of the key's entry."""
         if old is None:
@@ -125,10 +138,7 @@ class Database:
 
     def _put(self, key: bytes, value: bytes | int, expiry: float, tags: Sequence[str]) -> None:
         encoded = encode_value(value)
-        if len(encoded) > (limit := self.context.value_bytes_max):
-            raise CodecError(
-                f"value of {len(encoded)} bytes is over limits.value_bytes_max={limit}"
-            )
+        self._check_size(len(encoded))
         self.charge(len(encoded))
         self.rows.put(self.at(key), encoded, expiry, tags, self.now)
 

@@ -8,12 +8,15 @@ from msgspec import Meta, Struct
 
 from cache.features.redis.data.table import apply
 from cache.features.redis.database import Context, Database, require
-from cache.features.redis.replies import ErrorReply, encode, size_bytes
+from cache.features.redis.replies import OK, RESP2, ErrorReply, encode, size_bytes
 from cache.store.operation import Operation
 from cache.store.rows import Rows
 
 PIPELINE_BYTES: Final = 64 << 10
 """Bytes of replies after which a pipeline's batch ends, so that a slow reader holds little."""
+
+_SET: Final = (b"SET", b"set")
+_OK: Final = encode(OK, RESP2)
 
 
 class CommandResults(Struct, frozen=True, array_like=True):
@@ -51,6 +54,10 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
         for key, version in self.watched:
             if apply(db, [b"step.version", key]) != version:
                 return None
+        pairs = [words[1:] for words in self.commands if len(words) == 3 and words[0] in _SET]
+        if len(pairs) == len(self.commands) > 1 and self.writes:
+            db.put_all(pairs)
+            return CommandResults([_OK] * len(pairs), [])
         replies: list[bytes | int] = []
         size, limit, protocol = 0, self.context.reply_bytes_max, self.context.protocol
         for words in self.commands:

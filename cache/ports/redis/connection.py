@@ -45,6 +45,8 @@ UNREAD_BYTES_MAX: Final = 64 * 1024
 UNAUTHENTICATED_BYTES_MAX: Final = 32 * 1024
 """Bytes that a client may send before it authenticates: twice the longest password."""
 
+LIGHT_BYTES: Final = 32 * 1024
+
 STEP_LINES: Final = 8
 """Parsed lines that count as one step of `Turns`."""
 
@@ -106,6 +108,8 @@ class RespConnection(asyncio.Protocol):
         self._flush_is_due = False
         self._writable = True
         self._reading = True
+        self._is_light = False
+        """Whether it held so few bytes at the last count that small commands need no other."""
         self._at_end = False
         """Whether the connection closes after its last reply, because of `finish` or the client's EOF."""
         self._has_eof = False
@@ -420,6 +424,10 @@ class RespConnection(asyncio.Protocol):
 
     def _regulate(self) -> None:
         """Count the client's bytes, and read only while more commands fit."""
+        parser = self._parser
+        if self._is_light and self._writable and not (parser.waiting_bytes or self._reserved_bytes):
+            if parser.group_bytes + self.client.transaction.size_bytes < LIGHT_BYTES:
+                return
         if self not in self._connections:
             return
         held = self._backlog.count(self)
@@ -436,6 +444,7 @@ class RespConnection(asyncio.Protocol):
         if wanted != self._reading and not self._ended and not self.stream.is_closing():
             self._reading = wanted
             (self.stream.resume_reading if wanted else self.stream.pause_reading)()
+        self._is_light = wanted and held + self._unsent_bytes() + self._reserved_bytes < LIGHT_BYTES
 
     # -- replies -----------------------------------------------------------------------------
 

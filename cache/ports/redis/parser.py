@@ -9,7 +9,7 @@ Source: https://redis.io/docs/latest/develop/reference/protocol-spec/ ("Sending 
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from cache.errors import RemoteProtocolError
@@ -33,6 +33,7 @@ ARRAY: Final = ord("*")
 BULK: Final = ord("$")
 
 _LENGTHS: Final = {b"$%d" % length: length for length in range(1100)}
+_HEADS: Final = {length: head for head, length in _LENGTHS.items()}
 _COUNTS: Final = {b"*%d" % count: count for count in range(100)}
 """The numbers of frequent headers, because a look-up is faster than parsing."""
 
@@ -59,6 +60,16 @@ class RequestLimits:
 
     prefix: str = ""
     """Replaces "invalid" in the error for an excessive length."""
+
+    split_bytes_max: int = field(init=False)
+    """Bytes of short commands that cannot exceed any of these limits."""
+
+    def __post_init__(self) -> None:
+        size = min(
+            self.bulk_bytes_max, self.request_bytes_max // ARGUMENT_OVERHEAD, GROUP_BYTES // 4
+        )
+        is_roomy = self.arguments_max >= len(_COUNTS) and not self.prefix
+        object.__setattr__(self, "split_bytes_max", size if is_roomy else 0)
 
 
 class RequestParser:
@@ -100,6 +111,8 @@ class RequestParser:
             ProtocolError: the next command is malformed or exceeds a limit.
         """
         data, at, commands = self._data, self._at, self.commands
+        if not (at or self._wanted or self._later) and (lines := self._split(limits)):
+            return lines
         if len(data) - at < self.needed_bytes:
             data, at, self._later = data[at:] + self._later, 0, bytearray()
         words, size, wanted = self._words, self._size, self._wanted
@@ -145,6 +158,30 @@ class RequestParser:
         self._data, self._at = (data[at:], 0) if 2 * at >= len(data) else (data, at)
         self._words, self._size, self._wanted = words, size, wanted
         self.group_bytes, self.needed_bytes = total, needed
+        return lines
+
+    def _split(self, limits: RequestLimits) -> int:
+        """Do what `parse` does if the data are just a few small commands, or do nothing and return 0.
+
+        It takes each CRLF for the end of a line, and then checks that the lengths agree.
+        """
+        data = self._data
+        if len(data) > limits.split_bytes_max:
+            return 0
+        parts = data.split(b"\r\n")
+        found, at, last = [], 0, len(parts) - 1
+        if parts[last] or last > GROUP_LINES:
+            return 0
+        heads, count_of = [*map(_HEADS.get, map(len, parts))], _COUNTS.get
+        while at < last:
+            end = at + 1 + 2 * count_of(parts[at], 0)
+            if not at + 1 < end <= last or parts[at + 1 : end : 2] != heads[at + 2 : end : 2]:
+                return 0
+            found.append(parts[at + 2 : (at := end) : 2])
+        self.commands += found
+        lines = (last + len(found)) // 2
+        self._data, self.unparsed_bytes, self.needed_bytes = b"", 0, 1
+        self.group_bytes = len(data) + ARGUMENT_OVERHEAD * (lines - len(found))
         return lines
 
 

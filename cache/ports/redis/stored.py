@@ -68,6 +68,10 @@ class _OneRow:
         self._of(at).set_raw(value, math.inf, keep_tags=bool(tags))
         self._entry.touch(None if expiry == math.inf else expiry)
 
+    def put_many(self, puts: Sequence[tuple[At, bytes, float]], now: float) -> None:
+        for at, value, expiry in puts:
+            self.put(at, value, expiry, (), now)
+
     def touch(self, at: At, entry: Entry, expiry: float, now: float) -> None:
         self._of(at).touch(None if expiry == math.inf else expiry)
 

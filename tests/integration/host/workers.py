@@ -67,9 +67,9 @@ class Worker:
         self._pipe.close()
 
 
-def until(condition):
+def until(condition, patience=PATIENCE):
     """Return the first true result of `condition`."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + patience
     while not (result := condition()):
         assert time.monotonic() < deadline, "the condition never held"
         time.sleep(0.005)

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -51,6 +52,22 @@ def source(project: str, version: str) -> Path:
             (unpacked,) = Path(scratch, "unpacked").iterdir()
             if not target.exists():  # A parallel test may have been faster.
                 unpacked.rename(target)
+    return target
+
+
+def installed(*requirements: str) -> Path:
+    """Return a folder for `PYTHONPATH` with some packages. They may need other releases than our tests."""
+    target = (
+        FOLDER
+        / f"packages-{sys.implementation.cache_tag}-{zlib.crc32(repr(requirements).encode()):x}"
+    )
+    if not target.exists():
+        FOLDER.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=FOLDER) as scratch:
+            pip = [sys.executable, "-m", "pip", "install", "-qqq", "--no-compile"]
+            subprocess.run([*pip, "--target", Path(scratch, "new"), *requirements], check=True)
+            if not target.exists():  # A parallel test may have been faster.
+                Path(scratch, "new").rename(target)
     return target
 
 

@@ -116,8 +116,7 @@ def getset(db: Database, words: list[bytes]) -> Reply:
 @STRINGS.write("mset", -3, "1.0.1", "denyoom", keys=KEYS_AND_VALUES)
 def mset(db: Database, words: list[bytes]) -> Reply:
     """Store several values."""
-    for key, value in pairs(words, 1):
-        db.put(key, value)
+    db.put_all([*pairs(words, 1)])
     return OK
 
 

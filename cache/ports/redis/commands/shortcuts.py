@@ -40,6 +40,8 @@ _ROWS: Final = {row.name: row for row in COMMANDS}
 def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
     """GET key; takes the map's own path for reads, which often needs no file and no task."""
     value = client.map._read_here(to_key(words[1]), ABSENT)
+    if type(value) is bytes:
+        return value
     return _get_elsewhere(client, words[1]) if value is UNKNOWN else _shown(value)
 
 
@@ -63,7 +65,7 @@ async def _get_elsewhere(client: Client, key: bytes) -> Reply:
 
 
 def _shown(value: object) -> Reply:
-    return None if value is ABSENT else text_of(value)
+    return value if type(value) is bytes else None if value is ABSENT else text_of(value)
 
 
 async def set_(client: Client, words: list[bytes]) -> Reply:

@@ -1,0 +1,13 @@
+import os
+
+import redis
+import rq
+
+queue = rq.Queue(connection=redis.Redis.from_url(os.environ["QUEUE_URL"]))
+
+
+def once(number):
+    first = queue.enqueue("operator.add", number, 1)
+    second = queue.enqueue("operator.mul", number, 2, depends_on=first)
+    assert 2 * number == second.latest_result(timeout=60).return_value
+    assert number + 1 == first.return_value()
