@@ -115,10 +115,10 @@ def with_huey(case: Case, *, workers: int = WORKERS) -> Callable[[Any], Any]:
     return job
 
 
-def with_celery(case: Case, *, workers: int = WORKERS) -> Callable[[Any], Any]:
+def with_celery(case: Case, *, workers: int = WORKERS, port: int = 0) -> Callable[[Any], Any]:
     import celery.signals
 
-    port = stores.redis_server(case, "--appendonly", "yes", "--appendfsync", "always")
+    port = port or stores.redis_server(case, "--appendonly", "yes", "--appendfsync", "always")
     app = celery.Celery(broker=f"redis://127.0.0.1:{port}")
 
     @app.task(name="job")

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import csv
+from collections.abc import Callable
 from functools import partial
+from pathlib import Path
+from typing import Any
 
 import redis
 
 from benchmarks import stores
 from benchmarks.row import COMMAND, Case, Row, free_port, output
+from benchmarks.rows.jobs import WORKERS, batches, in_turn, start_workers, with_celery
 from benchmarks.trials import Round, Trial, require
 
 CONNECTIONS = 50
@@ -48,6 +52,30 @@ class Load(Trial):
         return Round(calls, 0, calls / self._rate, [float(figures["p99_latency_ms"]) / 1000])
 
 
+def with_rq(case: Case, *, server: Callable[[Case], int]) -> Callable[[Any], Any]:
+    """Its worker does not fork for each job, which would hide the server's share."""
+    import rq
+
+    client = redis.Redis(port=case.shared(server))
+    client.flushdb()
+
+    def serve(ready: Callable[[], object]) -> None:
+        ready()
+        rq.SimpleWorker(["default"], connection=client).work(logging_level="ERROR")
+
+    start_workers(serve, WORKERS)
+    return partial(rq.Queue(connection=client).enqueue, append, str(case.memory / "done"))
+
+
+def append(path: str, _: bytes) -> None:
+    with Path(path).open("ab", buffering=0) as file:
+        file.write(b".")
+
+
+def celery_on(case: Case, *, server: Callable[[Case], int]) -> Callable[[Any], Any]:
+    return with_celery(case, port=case.shared(server))
+
+
 ROWS = [
     Row(
         f"`{command}`{label}",
@@ -62,6 +90,19 @@ ROWS = [
         rounds=3,
     )
     for interface, server in [("Redis port", host), ("Redis port of a member", node)]
-    for label, pipeline, goal in [("", 1, 0.5), (", 16 in a pipeline", 16, 0.2)]
-    for command in ("GET", "SET")
+    for label, pipeline, goals in [("", 1, (0.5, 0.35)), (", 16 in a pipeline", 16, (0.2, 0.15))]
+    for command, goal in zip(("GET", "SET"), goals, strict=True)
+] + [
+    Row(
+        f"jobs of {name}",
+        "Redis port",
+        (30, 300),
+        "tasks",
+        ours=batches(in_turn, side, server=host),
+        peers={"redis-server": batches(in_turn, side, server=stores.redis_server)},
+        goal=0.8,
+        seconds=0.1,
+        rounds=3,
+    )
+    for name, side in [("rq", with_rq), ("Celery", celery_on)]
 ]
