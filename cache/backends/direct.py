@@ -99,6 +99,8 @@ class DirectBackend(InTurn):
         self.is_closed = False
         self._is_entered = self.is_running = False
         self.peek = self._first_peek
+        if place is not None:
+            store.announce(place)
 
     def __repr__(self) -> str:
         return (

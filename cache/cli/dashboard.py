@@ -14,7 +14,7 @@ from cache.values.options import ADDRESS, SECRET
 @click.option(
     "--work",
     metavar="URL|MODULE:NAME",
-    help="The durable work, as `cache runs --app` takes it.  [default: cluster://siblings/NAME]",
+    help="The durable work, as `cache runs --app` takes it.  [default: that of --app on this host]",
 )
 @click.option(
     "--http",
@@ -32,24 +32,41 @@ from cache.values.options import ADDRESS, SECRET
     envvar="CACHE_HTTP_TOKEN",
     help="Token for the pages.  [env: CACHE_HTTP_TOKEN; default: random]",
 )
+@click.option(
+    "--show-values",
+    "shows_values",
+    is_flag=True,
+    help="Show the values of entries, and the arguments and results of runs.",
+)
 @target_options
 def dashboard(
     *,
     work: str | None,
     bind: str,
     token: str | None,
+    shows_values: bool,
     target: Target,
 ) -> None:
     """Serve the dashboard until Ctrl-C, and print its address. It outlasts restarts of the workers."""
     import secrets
 
     from cache.cli.dashboard_server import serve
+    from cache.durable.visits import VisitedWork
+    from cache.urls import cluster_config
 
-    work = work or (target.app and work_url(target.app, target.directory))
-    app = load_app(None, None, work) if work else None
+    target.stay_unlisted()
+    jobs = None
+    if work:
+        jobs = VisitedWork(load_app(None, None, work), shows_values=shows_values)
+    elif url := target.app and work_url(target.app, target.directory):
+        jobs = VisitedWork.on_host(cluster_config(url), shows_values=shows_values)
     # A given token is not printed, because the output may go to a log.
     fragment = "" if token else f"#token={(token := secrets.token_urlsafe(18))}"
-    run(serve(target, app=app, bind=bind, token=token, fragment=fragment))
+    run(
+        serve(
+            target, work=jobs, bind=bind, token=token, fragment=fragment, shows_values=shows_values
+        )
+    )
 
 
 @click.command("token")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
-from typing import Any, Final
+from typing import Final
 
 from cache.cli.members import Members
 from cache.cli.options import Target
@@ -15,15 +15,11 @@ from cache.cluster.config.cluster import check_http
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.observer import REQUEST_TIMEOUT, Observer
 from cache.cluster.monitoring.prometheus import task_exposition
-from cache.durable import App
-from cache.durable.board import Board
+from cache.durable.visits import VisitedWork
 from cache.errors import CacheError, ConfigError, UnavailableError
 from cache.ports.http.dashboard import Dashboard
 from cache.ports.http.server import HttpPort
 from cache.runtime.asyncio_cleanup import time_limit
-from cache.runtime.shared_call import SharedCall
-
-# Any: JSON or MessagePack values, in this whole module.
 
 SCRAPE_TIMEOUT: Final = 8.0
 """Seconds for each part of `/metrics`. Prometheus gives up after 10 by default."""
@@ -32,47 +28,31 @@ WATCH_INTERVAL: Final = 5.0
 """Seconds between two looks at the cache, so that the history also covers times without an open page."""
 
 
-class VisitedWork:
-    """A `WorkSource` whose app runs, but not as a worker, from the first request until `stack` closes."""
-
-    def __init__(self, app: App, stack: AsyncExitStack) -> None:
-        self._app = app
-        self._board = Board(app._session)
-        self._starts = SharedCall(self._start)
-        stack.push_async_callback(app.close)
-
-    async def read(self, name: str, query: Mapping[str, Any]) -> Any:
-        """See `WorkSource.read`."""
-        await self._starts.result()
-        return await self._board.read(name, query)
-
-    async def change(self, action: str, body: Mapping[str, Any]) -> str:
-        """See `WorkSource.change`."""
-        await self._starts.result()
-        return await self._board.change(action, body)
-
-    async def _start(self) -> None:
-        if self._app._session.client is None:  # This fails until a worker has created the database.
-            await self._app.start(worker=False, create=False)
-
-
 async def serve(
     target: Target,
     *,
-    app: App | None,
+    work: VisitedWork | None,
     bind: str,
     token: str | None,
     fragment: str,
+    shows_values: bool,
 ) -> None:
     """Serve until SIGINT or SIGTERM. Exit at once if there is neither a cluster nor durable work."""
     check_http(Address(bind), token)
     async with AsyncExitStack() as stack:
         members = Members(target, member_timeout=REQUEST_TIMEOUT)
         stack.push_async_callback(members.close)
-        work = None if app is None else VisitedWork(app, stack)
+        if work is not None:
+            stack.push_async_callback(work.close)
         await _require_cluster_or_work(members.observer, work, target)
         pages = Dashboard(
-            target.name, members.observer, members.review, lambda: work, is_apart=True
+            target.name,
+            members.observer,
+            members.review,
+            lambda: work,
+            members.delete,
+            shows_values=shows_values,
+            is_apart=True,
         )
         port = HttpPort(
             token=token,

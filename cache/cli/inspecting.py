@@ -13,6 +13,7 @@ import click
 from cache.cli.options import WAIT, Target, json_option, target_options
 from cache.cli.outcome import NOT_FOUND, say, say_json
 from cache.cli.requests import call_member, observe
+from cache.cli.tables import count, duration, table
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 
 if TYPE_CHECKING:
@@ -28,18 +29,35 @@ READY_INTERVAL: Final = 0.2
 @json_option
 @target_options
 def stats(*, as_json: bool, target: Target) -> None:
-    """Show one member's state and counters."""
+    """Show one member's state and counters, and those of each cached function."""
 
     async def read(member: RemoteMember | Visit) -> dict[str, Any]:  # Any: numbers, text and flags
-        return {**await member.inspect("status"), **await member.inspect("stats")}
+        functions = (await member.inspect("metrics"))["functions"]
+        return {
+            **await member.inspect("status"),
+            **await member.inspect("stats"),
+            "functions": functions,
+        }
 
     readings = call_member(target, read)
     if as_json:
         say_json(readings)
         return
+    functions = readings.pop("functions")
     width = max(map(len, readings), default=0)
     for name, value in readings.items():
         say(f"{name:<{width}}  {_number(value)}")
+    rows = [
+        (
+            *(one["name"], one["map"], count(one["hits"]), count(one["misses"])),
+            *(count(one["loads"]), count(one["errors"])),
+            duration(one["load_seconds"] / one["loads"] if one["loads"] else None),
+        )
+        for one in functions
+    ]
+    if rows:
+        headings = ("function", "map", "hits", "misses", "loads", "errors", "mean load")
+        say("", *table(headings, rows, right=range(2, 7)))
 
 
 def _number(value: object) -> str:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from cache.cli.connections import Connections
     from cache.cli.visit import Visit
     from cache.cluster.client.member import RemoteMember
+    from cache.values.keys import Key
 
 # Any: MessagePack values, in this whole module.
 
@@ -56,9 +57,13 @@ class Members:
 
     async def review(self, action: Literal["pending", "approve", "reject"], name: str) -> Any:
         """List or decide requests to join, at any member that the observer knows."""
-        await self.observer.view()
+        await self.observer.first_status()
         member = self._member(self.observer.seed, self._target.timeout)
         return await member.review_joins(action, name)
+
+    async def delete(self, map_name: str, key: Key) -> bool:
+        """Delete an entry at the first member that responds; return whether it was there."""
+        return bool(await (await self.first()).call(map_name, "delete", key=key))
 
     async def close(self) -> None:
         """Close the connections."""
@@ -66,7 +71,7 @@ class Members:
             await self._connections.close()
 
     def _seeds(self) -> list[Address]:
-        return list(map(Address, self._target.find())) or [STORE] * self._target.has_store()
+        return list(map(Address, self._target.find())) or [STORE] * self._target.is_on_host()
 
     async def inspect(self, address: Address, what: str) -> Any:
         """Return the report `what` of the member at `address`. Raises `CacheError` if it does not respond."""

@@ -20,13 +20,7 @@ from cache.errors import UnavailableError
 
 if TYPE_CHECKING:
     from cache.cluster.monitoring.observer import Observer
-    from cache.cluster.monitoring.report_types import EventReport, StoreReport
-    from cache.cluster.monitoring.view_types import (
-        ExplainedKey,
-        MapRow,
-        NotableKeys,
-        Overview,
-    )
+    from cache.cluster.monitoring.status import Json
 
 R = TypeVar("R")
 
@@ -42,18 +36,8 @@ KEY_LENGTH_MAX: Final = 48
 @target_options
 def members(*, as_json: bool, target: Target) -> None:
     """Show the members, the cluster's problems, and whether a member may restart."""
-    from cache.cluster.monitoring import views
-
-    picture = _observe(target, lambda observer: observer.picture())
-    overview = views.overview(picture)
-    if as_json:
-        live = {(one["name"], one["address"]): one for one in picture.view["members"]}
-        rows = [
-            {**live.get((one["name"], one["address"]), {}), **one} for one in overview["members"]
-        ]
-        say_json({**overview, "members": rows})
-    else:
-        _print(_members(overview))
+    overview = _observe(target, lambda observer: observer.overview())
+    _print(overview if as_json else _members(overview), as_json=as_json)
 
 
 @click.command()
@@ -62,13 +46,13 @@ def members(*, as_json: bool, target: Target) -> None:
 def maps(*, as_json: bool, target: Target) -> None:
     """Show the size, hit rate, traffic and latency of each map, over all members."""
 
-    async def read(observer: Observer) -> tuple[list[MapRow], float | None]:
+    async def read(observer: Observer) -> tuple[list[Json], Json]:
         await _measure(observer)
         await _warn_of_missing_reports(observer)
-        return await observer.maps(), (await observer.overview())["hits"]
+        return await observer.maps(), await observer.overview()
 
-    found, hits = _observe(target, read)
-    _print(found if as_json else _maps(found, hits), as_json=as_json)
+    found, overview = _observe(target, read)
+    _print(found if as_json else _maps(found, overview), as_json=as_json)
 
 
 @click.command()
@@ -87,7 +71,7 @@ def keys(pattern: str | None, map_name: str | None, *, as_json: bool, target: Ta
     if map_name is not None:
         raise click.UsageError("--map needs a PATTERN; '*' lists all keys of the map")
 
-    async def read(observer: Observer) -> NotableKeys:
+    async def read(observer: Observer) -> Json:
         await _measure(observer)
         await _warn_of_missing_reports(observer)
         return await observer.keys()
@@ -139,7 +123,7 @@ def events(*, as_json: bool, target: Target) -> None:
 def explain(key: str, map_name: str | None, *, as_json: bool, target: Target) -> None:
     """Show the owner, replicas, version and expiry of KEY, never its value; exit with 1 if it is absent."""
 
-    async def read(observer: Observer) -> list[ExplainedKey]:
+    async def read(observer: Observer) -> list[Json]:
         await _warn_of_missing_reports(observer)
         names = [map_name] if map_name else [one["name"] for one in await observer.maps()]
         found = [await observer.explain(name, key) for name in names]
@@ -160,19 +144,21 @@ async def _with_kind(
     observer: Observer, read: Callable[[Observer], Awaitable[R]]
 ) -> tuple[R, bool]:
     """Return the result of `read`, and whether it is about a host without `peers`."""
-    return await read(observer), "store" in (await observer.picture()).view
+    return await read(observer), (await observer.picture()).cluster["is_one_host"]
 
 
 async def _measure(observer: Observer) -> None:
     """Wait until the members have measured long enough to have rates."""
-    if any(one["seconds"] < MEASURE_TIME for one in (await observer.picture()).samples.values()):
+    if any(
+        one["recent"]["seconds"] < MEASURE_TIME for one in (await observer.picture()).hosts.values()
+    ):
         await asyncio.sleep(MEASURE_TIME)
 
 
 async def _warn_of_missing_reports(observer: Observer) -> None:
     picture = await observer.picture()
-    for one in picture.view["members"]:
-        if one["id"] not in picture.samples:
+    for one in picture.seed["members"]:
+        if one["id"] not in picture.hosts:
             is_unreadable = one["id"] in picture.unreadable
             why = "sends an invalid report" if is_unreadable else "does not respond"
             warn(f"{one['name']} at {one['address']} {why}, so its part is missing")
@@ -195,7 +181,7 @@ def _short(key: str) -> str:
     return key if len(key) <= KEY_LENGTH_MAX else f"{key[: half - 1]}…{key[-half:]}"
 
 
-def _state(overview: Overview) -> Iterator[str]:
+def _state(overview: Json) -> Iterator[str]:
     live = sum(one["state"] != "dead" for one in overview["members"])
     yield (
         f"{overview['cluster']}: {live} member{'s' * (live != 1)}, as seen by {overview['seen_by']}"
@@ -207,7 +193,7 @@ def _state(overview: Overview) -> Iterator[str]:
     yield ""
 
 
-def _members(overview: Overview) -> Iterator[str]:
+def _members(overview: Json) -> Iterator[str]:
     yield from _state(overview)
     yield from _host(overview, store) if (store := overview["store"]) else _member_table(overview)
     restart = overview["restart"]
@@ -217,7 +203,7 @@ def _members(overview: Overview) -> Iterator[str]:
         yield f"  {restart['command']}"
 
 
-def _host(overview: Overview, store: StoreReport) -> Iterator[str]:
+def _host(overview: Json, store: Json) -> Iterator[str]:
     (host,) = overview["members"]
     row = (
         *(host["name"], count(store["processes"]), count(store["entries"])),
@@ -227,10 +213,15 @@ def _host(overview: Overview, store: StoreReport) -> Iterator[str]:
     losses = ("evicted", "expired")
     headings = ("host", "processes", "entries", "memory", "limit", *losses, "queued", "up")
     yield from table(headings, [row], right=range(1, 9))
-    yield from (f"The store is in {store['folder']}", "")
+    yield (
+        f"The store is in {store['folder']}"
+        if store["folder"]
+        else "The first call begins the store."
+    )
+    yield ""
 
 
-def _member_table(overview: Overview) -> Iterator[str]:
+def _member_table(overview: Json) -> Iterator[str]:
     rows = [
         (
             one["name"] + "*" * bool(one["coordinator"]),
@@ -257,11 +248,11 @@ def _member_table(overview: Overview) -> Iterator[str]:
     yield from ("* coordinator", "")
 
 
-def _maps(found: list[MapRow], hits: float | None) -> list[str]:
+def _maps(found: list[Json], overview: Json) -> list[str]:
     rows = [
         (
             *(_short(one["name"]), count(one["entries"]), size(one["memory"])),
-            *(size(one["memory_limit"]), share(one["hits"])),
+            *(size(one["memory_limit"]), _hits(one)),
             *(count(one["reads"]), count(one["writes"]), count(one["evicted"])),
             *(duration(one["p50"]), duration(one["p99"])),
         )
@@ -270,10 +261,19 @@ def _maps(found: list[MapRow], hits: float | None) -> list[str]:
     rates = ("reads/s", "writes/s", "evicted/s")
     headings = ("map", "entries", "memory", "limit", "hits", *rates, "p50", "p99")
     lines = table(headings, rows, right=range(1, 10)) or ["No map is in use."]
-    return lines if hits is None else [*lines, f"Hits of the whole cache: {share(hits)}"]
+    if overview["hits_since_start"] is not None:
+        lines.append(f"Hits of the whole cache: {_hits(overview)}")
+    if any(_hits(one).endswith("*") for one in found):
+        lines.append("* since the start, because nothing is read now")
+    return lines
 
 
-def _keys(found: NotableKeys, *, is_timed: bool = True) -> Iterator[str]:
+def _hits(of: Json) -> str:
+    is_idle = of["hits"] is None and of["hits_since_start"] is not None
+    return f"{share(of['hits_since_start'])}*" if is_idle else share(of["hits"])
+
+
+def _keys(found: Json, *, is_timed: bool = True) -> Iterator[str]:
     hot = [
         (_short(one["key"]), one["map"], count(one["reads"]), share(one["share"]))
         for one in found["hot"]
@@ -291,11 +291,11 @@ def _keys(found: NotableKeys, *, is_timed: bool = True) -> Iterator[str]:
     yield from table(("slow key", "map", "longest", "call"), slow, right=(2,)) or ["No slow key."]
 
 
-def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> Iterator[str]:
+def _top(overview: Json, all_maps: list[Json], all_keys: Json) -> Iterator[str]:
     yield from _state(overview)
     busiest = sorted(all_maps, key=lambda one: -(one["reads"] or 0) - (one["writes"] or 0))
     if store := overview["store"]:
-        yield from (*_host(overview, store), *_maps(busiest, overview["hits"]), "")
+        yield from (*_host(overview, store), *_maps(busiest, overview), "")
         yield from _keys(all_keys, is_timed=False)
         return
     rows = [
@@ -308,10 +308,10 @@ def _top(overview: Overview, all_maps: list[MapRow], all_keys: NotableKeys) -> I
     ]
     headings = ("member", "state", "calls/s", "p50", "p99", "lag", "memory", "limit")
     yield from (*table(headings, rows, right=range(2, 8)), "")
-    yield from (*_maps(busiest[:5], overview["hits"]), "", *_keys(all_keys))
+    yield from (*_maps(busiest[:5], overview), "", *_keys(all_keys))
 
 
-def _events(found: list[EventReport]) -> Iterator[str]:
+def _events(found: list[Json]) -> Iterator[str]:
     for event in found:
         at = local_time(event["at"])
         indent = " " * (len(at) + 2)
@@ -321,7 +321,7 @@ def _events(found: list[EventReport]) -> Iterator[str]:
         yield from _wrapped(" ".join([event["because"], *(f"{t}." for t in event["then"])]), indent)
 
 
-def _explained(found: list[ExplainedKey], *, is_one_host: bool) -> Iterator[str]:
+def _explained(found: list[Json], *, is_one_host: bool) -> Iterator[str]:
     for number, one in enumerate(found):
         facts = {"key": one["key"], "map": one["map"]}
         if is_one_host:
@@ -340,6 +340,6 @@ def _explained(found: list[ExplainedKey], *, is_one_host: bool) -> Iterator[str]
                 "version": one["version"] or "-",
                 "last change": f"{duration(one['age'])} ago",
                 "time left": "no expiry" if one["ttl"] is None else duration(one["ttl"]),
-            }
+            } | ({"tags": printable(", ".join(one["tags"]))} if one["tags"] else {})
         yield from [""] * bool(number)
         yield from (f"{name:<11}  {fact}" for name, fact in facts.items())

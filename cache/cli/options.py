@@ -74,6 +74,20 @@ class Target:
             and (_place_of(self.app, self.directory).home() / "header").exists()
         )
 
+    def is_on_host(self) -> bool:
+        """Return whether the application has a store here, or workers that have yet to make a call."""
+        from cache.store.roster import processes_at
+
+        workers = [] if self.app is None else processes_at(_place_of(self.app, self.directory))
+        return self.has_store() or any(not one.died_at for one in workers)
+
+    def stay_unlisted(self) -> None:
+        """Keep this process from counting as a worker, although it reaches the jobs as one does."""
+        from cache.store.roster import Roster
+
+        if self.app is not None:
+            Roster.at(_place_of(self.app, self.directory).of_member()).stay_out()
+
     def _stored_apps(self, app: str) -> list[str]:
         """Return the applications whose stores lie beside the place of `app`."""
         meeting = _place_of(app, self.directory).meeting
@@ -83,13 +97,13 @@ class Target:
 
     def describe_failure(self, reason: str) -> str:
         """Return the message for a cluster that does not respond."""
-        if self.app is not None and not self.find() and not self.has_store():
+        if self.app is not None and not self.find() and not self.is_on_host():
             others = ", ".join(self._stored_apps(self.app))
             return (
                 f"cluster://siblings/{self.app} has no store here, and no worker of it is running"
                 f"{others and f' (these have a store: {others})'}; start the application first, run this"
-                " as the same user, and pass --directory if its URL has one; a worker opens its cache"
-                " only at its first call"
+                " as the same user, and pass --directory if its URL has one; outside a server, a process"
+                " opens its cache only at its first call"
             )
         if self.app is not None and "secret differs" in reason:
             reason += (

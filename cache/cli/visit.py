@@ -10,7 +10,7 @@ from cache.backends.host import Host
 from cache.cluster.client.methods import call_method
 from cache.cluster.config import ClusterConfig
 from cache.cluster.discovery.siblings import Siblings
-from cache.cluster.monitoring.host_reports import Reports
+from cache.cluster.monitoring.host_status import HostReporter
 from cache.errors import ConfigError
 from cache.features.drivers import drive
 
@@ -27,7 +27,7 @@ class Visit:
     def __init__(self, app: str, directory: str | None, timeout: float) -> None:
         config = ClusterConfig.local(discovery=Siblings(app, directory), operation_timeout=timeout)
         self._host = Host(config, is_visit=True)
-        self._reports = Reports(self._host)
+        self._reports = HostReporter(self._host)
 
     async def call(self, map_name: str, method: str, **arguments: object) -> Any:
         """Run a method of a map."""

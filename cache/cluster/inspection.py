@@ -25,7 +25,7 @@ from cache.store.addresses import locate_in_cluster, partition_of, parts_in_clus
 from cache.store.changes import ENTRY, EntryChange, Mark
 
 if TYPE_CHECKING:
-    from cache.cluster.monitoring.report_types import ListedMember
+    from cache.cluster.monitoring.status import ListedMember
 
 UNFINISHED: Final = ("under_replicated", "migrating", "unsettled", "orphans")
 """The counts of `NodeStats` that are 0 on a settled member."""
@@ -242,6 +242,7 @@ class Inspection:
                 "host": member.host,
                 "tags": dict(member.tags),
                 "is_coordinator": member.id == coordinator,
+                "holds_data": member.holds_data,
             }
             for member, (owned, copies) in zip(members, shares, strict=True)
         ]

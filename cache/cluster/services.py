@@ -27,7 +27,7 @@ from cache.cluster.loop_guard import LoopGuard
 from cache.cluster.maps import ClusterMaps
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.census import take_census
-from cache.cluster.monitoring.reports import Monitoring
+from cache.cluster.monitoring.member_status import Monitoring
 from cache.cluster.placement.coordinator import Coordinator
 from cache.cluster.placement.service import Placement
 from cache.cluster.replication.member_store import MemberStore

@@ -23,8 +23,8 @@ from cache.cluster.calls.router import is_narrowed
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.monitoring.histogram import BOUNDS
-from cache.cluster.monitoring.readings import BY_MAP, COUNTERS, GAUGES
-from cache.cluster.monitoring.report_types import MetricsReport
+from cache.cluster.monitoring.readings import BY_FUNCTION, BY_MAP, COUNTERS, GAUGES
+from cache.cluster.monitoring.status import Readings
 from cache.cluster.node import Node
 from cache.cluster.parts.member import MemberPart
 from cache.cluster.replication.messages import Replicate
@@ -101,7 +101,7 @@ def instrument(
     def attach_member(services: Services) -> None:
         spans, meter = attach(services.backend, services.membership.local().name)
         spans.wrap_endpoint(services)
-        following = _Readings(meter).follow(services.monitoring.readings)
+        following = _Instruments(meter).follow(services.monitoring.readings)
         services.context.scope.spawn(following, name="telemetry")
 
     if isinstance(node, ClusterClient):
@@ -113,7 +113,7 @@ def instrument(
         spans, meter = attach(backend, node.name if node.config.is_one_host else "worker")
         if isinstance(backend, ClusterBackend):
             spans.wrap_lines(backend)
-        _Readings(meter, partial(node.inspect, "metrics"))
+        _Instruments(meter, partial(node.inspect, "metrics"))
 
 
 class _Spans:
@@ -318,20 +318,18 @@ def _end(span: trace.Span, error: BaseException | None) -> None:
     span.end()
 
 
-class _Readings:
+class _Instruments:
     """Offers a recent copy of the readings to the threads of exporters.
 
     Args:
         read: returns the readings in any thread. A member has `follow` instead, because it needs its loop.
     """
 
-    def __init__(
-        self, meter: metrics.Meter, read: Callable[[], MetricsReport] | None = None
-    ) -> None:
+    def __init__(self, meter: metrics.Meter, read: Callable[[], Readings] | None = None) -> None:
         self._read = read
         self._read_at = -math.inf
         self._latest: dict[str, list[metrics.Observation]] = {}
-        by_map = [(one.name, one.kind, one.meaning) for one in BY_MAP.values()]
+        by_map = [one[:3] for one in (*BY_MAP.values(), *BY_FUNCTION.values())]
         counters = [(name, "counter", meaning) for name, (meaning, _) in COUNTERS.items()]
         gauges = [(name, "gauge", meaning) for name, (meaning, _) in GAUGES.items()]
         for name, kind, meaning in (*by_map, *counters, *gauges):
@@ -349,7 +347,7 @@ class _Readings:
             self._read_at = time.monotonic()
         return self._latest.get(name, ())
 
-    async def follow(self, read: Callable[[], MetricsReport]) -> None:
+    async def follow(self, read: Callable[[], Readings]) -> None:
         """Copy the readings until the node closes."""
         try:
             while True:
@@ -358,7 +356,7 @@ class _Readings:
         finally:
             self._latest = {}
 
-    def _copy(self, read: Callable[[], MetricsReport]) -> None:
+    def _copy(self, read: Callable[[], Readings]) -> None:
         try:
             report = read()
         except CacheError:  # The cache is closed, or its store cannot be read.
@@ -373,5 +371,12 @@ class _Readings:
             latest[one.name] = [
                 metrics.Observation(counts[field], {**member, "cache.map": name})
                 for name, counts in report["maps"].items()
+            ]
+        for counted, one in BY_FUNCTION.items():
+            latest[one.name] = [
+                metrics.Observation(
+                    own[counted], {**member, "cache.map": own["map"], "cache.function": own["name"]}
+                )
+                for own in report["functions"]
             ]
         self._latest = latest

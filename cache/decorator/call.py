@@ -82,7 +82,7 @@ class Call(Load):
         """Run the function, and return its value with the time to live and tags."""
         plan, policy = self.plan, self.plan.policy
         policy.counts.loads += 1
-        started_at = plan.settings.clock.monotonic() if plan.settings.early else 0.0
+        started_at = plan.settings.clock.monotonic()
         args, kwargs = self.args, self.kwargs
         if self._has_containers:  # The function may change them.
             args, kwargs = plan.copy(args, kwargs)
@@ -96,12 +96,14 @@ class Call(Load):
         except Exception as error:
             plan.count_error(error)
             raise
+        finally:
+            took = plan.settings.clock.monotonic() - started_at
+            policy.counts.load_seconds += took
         ttl: Ttl = DEFAULT
         loaded, stores = value, True
         if isinstance(loaded, Loaded):
             value, ttl, stores = loaded.value, loaded.ttl, loaded.store
-        if plan.settings.early:
-            policy.load_seconds = plan.settings.clock.monotonic() - started_at
+        policy.load_seconds = took
         if value is None and plan.settings.skip_none:
             stores = False
         stores = stores and plan.describes(self.own_key, self.args, self.kwargs)

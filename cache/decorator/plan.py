@@ -45,6 +45,8 @@ class Plan:
         self.policy = Policy(settings, self.name)
         self.view, handle = view, view.handle
         self._check_lifetime()
+        full_name = f"{getattr(function, '__module__', None)}.{self.name}"
+        handle.functions.follow(self.policy, full_name, self.policy.counts.for_operators)
         self.row_ttl = self.policy.row_ttl(view.ttl)
         self._arguments = Arguments(function, self.name, is_method=is_method)
         keys = KeyMaker(

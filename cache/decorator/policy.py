@@ -24,6 +24,7 @@ from cache.decorator.options import Settings
 from cache.errors import NO_RESPONSE, IndeterminateError, LoaderError, RejectedError
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.outages import KnownOutageError
+from cache.store.counts import FunctionCalls
 from cache.values.codec import UnusableKeyError
 from cache.values.durations import DEFAULT, parse_ttl
 from cache.values.entries import CacheEntry
@@ -73,14 +74,20 @@ class CacheInfo:
 class Counts:
     """The mutable counters behind `CacheInfo`."""
 
-    __slots__ = ("errors", "failures", "hits", "loads", "misses", "stale")
+    __slots__ = ("errors", "failures", "hits", "load_seconds", "loads", "misses", "stale")
 
     def __init__(self) -> None:
         self.hits = self.misses = self.stale = self.loads = self.errors = self.failures = 0
+        self.load_seconds = 0.0
 
     def snapshot(self) -> CacheInfo:
         """Return the current counts."""
-        return CacheInfo(**{name: getattr(self, name) for name in self.__slots__})
+        return CacheInfo(**{name: getattr(self, name) for name in CacheInfo.__slots__})
+
+    def for_operators(self) -> FunctionCalls:
+        """Return the counts that the host adds up."""
+        hits = self.hits + self.stale
+        return FunctionCalls(hits, self.misses, self.loads, self.errors, self.load_seconds)
 
 
 class Freshness(enum.Enum):

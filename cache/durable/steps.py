@@ -25,6 +25,7 @@ from cache.durable.frames import (
     own_call_id,
     turn_error,
 )
+from cache.durable.trials import ON_TRIAL, name_of_type, refusal_of
 from cache.durable.values import PACKAGE, Codec, Failure, digest_of, message_of
 from cache.durable.worker.branch import decode_result, require_branch
 from cache.durable.worker.execution import Restarted, Wait
@@ -179,16 +180,21 @@ async def signal(
         return TimeoutError(f"no signal {name} arrived within {length:g} s")
 
     async def work(step: Step) -> bytes | Failure:
+        step.record.expects = name_of_type(kind)
         execution, until = branch.execution, step.deadline(length)
-        # A replay may find a late signal. An arrival in the future means that the clock was set back.
-        if (
-            not await execution.wait_for_mail(Wait(Why.SIGNAL, until, name), name)
-            or until < execution.mail.oldest(name).arrived <= step.started
-        ):
-            return Failure.of(late()) if default is _MISSING else _NOTHING
-        execution.check()
+        while True:
+            # A replay may find a late signal. An arrival in the future means that the clock was set back.
+            if (
+                not await execution.wait_for_mail(Wait(Why.SIGNAL, until, name), name)
+                or until < execution.mail.oldest(name).arrived <= step.started
+            ):
+                return Failure.of(late()) if default is _MISSING else _NOTHING
+            execution.check()
+            if (refusal := refusal_of(execution.mail.oldest(name).value, kind)) is None:
+                break
+            await step.refuse(name, Failure.of(refusal))
         step.check_fits(len(execution.mail.oldest(name).value))
-        value = step.receive(name)
+        value = step.receive(name).removeprefix(ON_TRIAL)
         try:  # A value that only another version of the class can give back holds the run instead.
             value_type.rebuild(decode_value(value))
         except CodecError as error:

@@ -6,19 +6,20 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any, Final
 
-from cache.cluster.monitoring.words import many, span
 from cache.durable.client import Client
 from cache.durable.data.overview import (
     Fault,
     Figures,
     FindFaults,
+    ReadDeaths,
     ReadDue,
     ReadFigures,
     ReadNotDue,
     ReadTicks,
 )
-from cache.durable.data.queries import ReadDuties, ReadRuns
-from cache.durable.data.rows import Offer, RunState, ScheduleRecord, Why
+from cache.durable.data.queries import Page, ReadDuties, ReadRuns
+from cache.durable.data.rows import Offer, RunState, ScheduleRecord, Why, lane_of
+from cache.durable.problems import problems_of
 from cache.durable.schedules import describe_schedules
 from cache.durable.statuses import WAITS, RunStatus, statuses_of
 
@@ -27,8 +28,18 @@ Json = dict[str, Any]  # Any: JSON values
 RATE_WINDOW: Final = 60.0
 """Seconds over which ended runs are counted. It is below the least `keep_finished`."""
 
-OVERDUE: Final = 30.0
-"""Seconds for which runs may be due, while none runs or ends, before that is a problem."""
+PAST: Final = 86_400.0
+"""Seconds after which a failure is past. It takes only `RATE_WINDOW` once its task has succeeded again."""
+
+REASONS: Final[Mapping[str, tuple[str, str | None]]] = {
+    **{why: (text, None) for why, text in WAITS.items()},
+    Why.RETRY: (WAITS[Why.RETRY], "wait"),
+    Why.CODE: (WAITS[Why.CODE], "look"),
+    "changed": ("for code that fits", "look"),
+    "unfit": ("for a worker that serves its queue, and that on= selects", "look"),
+    "idle": ("for a worker to start", "look"),
+}
+"""Each kind of wait: the end of "The run waits …", and its level unless it is as planned."""
 
 FAULTS_MAX: Final = 5000
 """The latest failed runs, which are grouped by cause. All are counted."""
@@ -40,53 +51,73 @@ ERROR_LENGTH_MAX: Final = 300
 
 
 async def summarize(client: Client) -> Json:
-    """Return the response of each endpoint."""
+    """Return the status of all work. Each of its fields is the response of one endpoint."""
     head = await client.call(ReadRuns([]))
     figures, lanes = (
         await client.call(ReadFigures(RATE_WINDOW)),
         await client.call(ReadDue(IDS_MAX)),
     )
-    # The rows of a killed worker stay until another one notices its death.
-    living = (await client.database.pulses(head.workers)).keys() & head.workers.keys()
+    living = await living_workers(client, head)
     due, waiting = Counter[str](), dict[str, Json]()
     for count, page in lanes:
         due[page.runs[0].task] += count
-        _add_waiting(waiting, statuses_of(page), count)
+        runs = statuses_of(page)
+        _add_waiting(waiting, runs, count, kind_of_wait(runs[0], page, living))
     for name, one in figures.items():
         if (rest := max(0, one.counts.get("waiting", 0) - due[name])) or "changed" in one.counts:
             for run in statuses_of(await client.call(ReadNotDue(name, rest))):
-                _add_waiting(waiting, [run], 1)
+                _add_waiting(waiting, [run], 1, _own_wait(run))
     names = {*figures, *(task for offer in head.workers.values() for task in offer.tasks)}
-    tasks = [_task(name, figures.get(name, Figures()), due[name], living) for name in sorted(names)]
-    totals = {
-        key: sum(row[key] for row in tasks) for key in ("rate", "running", "waiting", "failed")
-    }
-    late = min((page.runs[0].due or head.now for _, page in lanes), default=head.now)
-    is_stalled = late < head.now - OVERDUE and not totals["running"] and not totals["rate"]
-    problems = []
-    if not living:
-        problems.append(
-            _problem("No worker is running.", "Runs and schedules wait until one starts.")
-        )
-    elif is_stalled:
-        detail = (
-            f"{many(due.total(), 'run is', 'runs are')} due, for up to {span(head.now - late)}."
-        )
-        problems.append(_problem("No worker starts the due runs.", detail))
+    tasks = [
+        _task(name, figures.get(name, Figures()), due[name], living, head.now)
+        for name in sorted(names)
+    ]
+    totals = ("rate", "succeeded", "running", "waiting", "failed")
     duties = await client.call(ReadDuties())
     busy = {worker for one in figures.values() for worker in one.running if worker in living}
-    return {
-        "work": totals
-        | {"now": head.now, "declared": len(names), "members": len(busy), "problems": problems},
-        "failed": await _causes(client, head.workers),
+    work = {key: sum(row[key] for row in tasks) for key in totals} | {
+        "now": head.now,
+        "declared": len(names),
+        "members": len(busy),
+        "workers": len(living),
+        "due_since": min((page.runs[0].due or head.now for _, page in lanes), default=None),
+    }
+    status: Json = {
+        "work": work,
+        "failed": await _causes(client, head, figures),
         "waiting": _largest(waiting),
         "tasks": tasks,
         "schedules": await _schedules(client, duties.schedules),
         "singletons": [
-            {"name": name, "on": member, "since": since, "why": error}
+            {"name": name, "on": member if member in living else None, "since": since, "why": error}
             for name, member, since, error in duties.singletons
         ],
     }
+    work["problems"] = problems_of(status, await client.call(ReadDeaths(IDS_MAX)))
+    return status
+
+
+async def living_workers(client: Client, page: Page) -> dict[str, Offer]:
+    """Return the workers that live. The row of a killed one stays until another notices its death."""
+    pulses = await client.database.pulses(page.workers)
+    return {name: offer for name, offer in page.workers.items() if name in pulses}
+
+
+def kind_of_wait(run: RunStatus, page: Page, living: Mapping[str, Offer]) -> str:
+    """Return the key in `REASONS` for the first run of a page, which waits."""
+    row = page.runs[0]
+    if run.state is RunState.WAITING and row.due is not None and row.due <= page.now:
+        if not living:
+            return "idle"
+        if run.why is not Why.CODE and not any(
+            offer.takes(lane_of(row.lane)) for offer in living.values()
+        ):
+            return "unfit"
+    return _own_wait(run)
+
+
+def _own_wait(run: RunStatus) -> str:
+    return Why.SLEEP if run.why is Why.DELAY else run.why or "changed"
 
 
 async def faults_of(client: Client) -> AsyncIterator[list[Fault]]:
@@ -103,17 +134,15 @@ def is_same_code(workers: Mapping[str, Offer], task: str, code: int | None) -> b
     return code in codes if code and codes else None
 
 
-def _problem(title: str, detail: str) -> Json:
-    return {"level": "act", "title": title, "detail": detail, "todo": "Start a worker."}
-
-
-def _task(name: str, figures: Figures, due: int, living: Iterable[str]) -> Json:
+def _task(name: str, figures: Figures, due: int, living: Iterable[str], now: float) -> Json:
     counts = Counter(figures.counts)
     running = sum(figures.running.get(worker, 0) for worker in living)
     interrupted = sum(figures.running.values()) - running
     return {
         "name": name,
         "rate": figures.ended / RATE_WINDOW,
+        "succeeded": figures.succeeded / RATE_WINDOW,
+        "streak": figures.streak if figures.failed_at > now - PAST else 0,
         "p50": figures.p50,
         "p99": figures.p99,
         "running": running,
@@ -123,10 +152,9 @@ def _task(name: str, figures: Figures, due: int, living: Iterable[str]) -> Json:
     }
 
 
-def _add_waiting(rows: dict[str, Json], runs: list[RunStatus], count: int) -> None:
+def _add_waiting(rows: dict[str, Json], runs: list[RunStatus], count: int, kind: str) -> None:
     """Count runs that wait for the reason of `runs`, which are the first of them."""
     first = runs[0]
-    kind = "sleep" if first.why is Why.DELAY else first.why or "changed"
     reason = f"{first.task} {kind} {' '.join(first.signals)}"
     row = rows.get(reason) or {
         "id": reason,
@@ -134,12 +162,12 @@ def _add_waiting(rows: dict[str, Json], runs: list[RunStatus], count: int) -> No
         "count": 0,
         "runs": [],
         "kind": kind,
-        "waits": WAITS[first.why] if first.why else "for code that fits",
+        "waits": REASONS[kind][0],
         "signal": ", ".join(first.signals) or None,
         "why": _short(first.error or "") if kind in ("changed", "retry") else None,
         "since": first.submitted,
         "next": None,
-        "level": "look" if kind in ("changed", "code") else None,
+        "level": REASONS[kind][1],
     }
     rows[reason] = row | {
         "count": row["count"] + count,
@@ -149,7 +177,7 @@ def _add_waiting(rows: dict[str, Json], runs: list[RunStatus], count: int) -> No
     }
 
 
-async def _causes(client: Client, workers: Mapping[str, Offer]) -> list[Json]:
+async def _causes(client: Client, head: Page, figures: Mapping[str, Figures]) -> list[Json]:
     rows, count = dict[str, Json](), 0
     async for page in faults_of(client):
         for one in page:
@@ -160,18 +188,25 @@ async def _causes(client: Client, workers: Mapping[str, Offer]) -> list[Json]:
                 "runs": [],
                 "step": one.step,
                 "error": _short(one.error),
+                "other_errors": [],
+                "workflow": one.workflow,
                 "first": one.ended,
                 "last": one.ended,
-                "same_code": is_same_code(workers, one.task, one.code),
+                "same_code": is_same_code(head.workers, one.task, one.code),
             }
+            errors = dict.fromkeys((row["error"], *row["other_errors"], _short(one.error)))
             rows[one.cause] = row | {
                 "count": row["count"] + 1,
+                "other_errors": list(errors)[1:IDS_MAX],
                 "runs": [one.id, *row["runs"]][:IDS_MAX],
                 "first": min(row["first"], one.ended),
                 "last": max(row["last"], one.ended),
             }
         if (count := count + len(page)) >= FAULTS_MAX:
             break
+    for row in rows.values():
+        has_recovered = figures.get(row["task"], Figures()).done_at > row["last"]
+        row["is_past"] = head.now - row["last"] > (RATE_WINDOW if has_recovered else PAST)
     return _largest(rows)
 
 
@@ -181,6 +216,7 @@ async def _schedules(client: Client, records: list[ScheduleRecord]) -> list[Json
     return [
         {
             "name": one.name,
+            "task": one.task,
             "when": f"{one.when} {one.zone}",
             "is_paused": one.is_paused,
             "next": one.next,
@@ -199,8 +235,12 @@ async def _schedules(client: Client, records: list[ScheduleRecord]) -> list[Json
 
 
 def _largest(rows: Mapping[str, Json]) -> list[Json]:
-    """Return the rows that need a look, and then those with the most runs."""
-    return sorted(rows.values(), key=lambda row: (not row.get("level"), -row["count"]))[:ROWS_MAX]
+    """Return the rows that need a look, then those with the most runs, and the past ones last."""
+
+    def rank(row: Json) -> tuple[bool, bool, int]:
+        return not row.get("level"), row.get("is_past", False), -row["count"]
+
+    return sorted(rows.values(), key=rank)[:ROWS_MAX]
 
 
 def _short(error: str) -> str:

@@ -14,7 +14,7 @@ from cache.features.drivers import drive, is_blocking
 from cache.features.entries.wide import Scan
 from cache.features.registry import Processors
 from cache.store.addresses import TOPICS, At
-from cache.store.counts import Calls
+from cache.store.counts import Calls, Functions
 from cache.store.eviction import Count
 from cache.store.rows import Totals
 from cache.values.codec import (
@@ -121,13 +121,14 @@ class Handle:
         self.hits = self.misses = self.sets = self.deletes = 0
         self.fetched = 0
         """The reads among the hits and misses that this process could not serve by itself."""
+        self.functions = Functions()
         self._taken = Calls()
         self.sample = backend.tally.sample
         backend.tally.follow(self)
 
     def __del__(self, is_exiting: Callable[[], bool] = sys.is_finalizing) -> None:
         if self._taken is not None and not is_exiting():
-            self.backend.tally.add(self.name, self._take_calls())
+            self.backend.tally.add(self)
 
     def __repr__(self) -> str:
         return f"{self.name!r} of {self.backend!r}"

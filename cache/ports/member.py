@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from cache.cluster.admission.gate import AdmissionGate
     from cache.cluster.calls.member import MemberBackend
     from cache.cluster.inspection import Inspection
+    from cache.cluster.monitoring.member_status import Monitoring
     from cache.cluster.monitoring.observer import Observer
-    from cache.cluster.monitoring.reports import Monitoring
     from cache.cluster.transport.backlog import Backlog
     from cache.cluster.work_link import WorkLink
     from cache.ports.http.server import HttpPort
@@ -79,7 +79,11 @@ class Ports:
 
         observer = self._observer()
         pages = Dashboard(
-            config.cluster_name, observer, self._review, lambda: self._work_link.board
+            config.cluster_name,
+            observer,
+            self._review,
+            lambda: self._work_link.board,
+            lambda name, key: self._maps.map(name).delete(key),
         )
         self._http = HttpPort(
             token=config.http_token,

@@ -23,6 +23,13 @@ def will_change_user() -> bool:
     return False
 
 
+def is_forked_by_server() -> bool:
+    """Return, in a hook of a fork, whether a known server itself forks, and not the application."""
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    packages = (name.partition(".")[0] for name in callers)
+    return next((one for one in packages if one not in ("cache", "gevent")), "") in SERVERS
+
+
 def is_in_server() -> bool:
     """Return whether a known server has called the running code. Importing one is not enough."""
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))

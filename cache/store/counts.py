@@ -8,6 +8,7 @@ from __future__ import annotations
 import operator
 import weakref
 from collections import deque
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from msgspec.msgpack import decode, encode
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from cache.store.rows import Rows
 
 CALLS: Final = "calls"
+FUNCTIONS: Final = "function calls"
 
 KEPT_SECONDS: Final = 86400.0
 """Seconds after its last call at which a map's counts are forgotten."""
@@ -41,10 +43,58 @@ class Calls(NamedTuple):
         return Calls(*map(operator.sub, self, other))
 
 
+class FunctionCalls(NamedTuple):
+    """The calls of one cached function. A stale value counts as a hit."""
+
+    hits: int = 0
+    misses: int = 0
+    loads: int = 0
+    errors: int = 0
+    load_seconds: float = 0.0
+
+    def plus(self, other: FunctionCalls) -> FunctionCalls:
+        """Return the sums."""
+        return FunctionCalls(*map(operator.add, self, other))
+
+    def minus(self, other: FunctionCalls) -> FunctionCalls:
+        """Return the differences."""
+        return FunctionCalls(*map(operator.sub, self, other))
+
+
+Function = tuple[str, str]
+"""A map, and the name of a function whose results it has."""
+
+
+class Functions:
+    """The cached functions of one handle. Each counts for itself, so a call does nothing for this."""
+
+    def __init__(self) -> None:
+        self._living: dict[weakref.ref[object], tuple[str, Callable[[], FunctionCalls]]] = {}
+        self._ended: dict[str, FunctionCalls] = {}
+        self._taken: dict[str, FunctionCalls] = {}
+
+    def follow(self, function: object, name: str, read: Callable[[], FunctionCalls]) -> None:
+        """Include the calls that `read` returns. It is called for the last time when `function` is freed."""
+        self._living[weakref.ref(function, self._end)] = name, read
+
+    def _end(self, function: weakref.ref[object]) -> None:
+        name, read = self._living.pop(function)
+        self._ended[name] = read().plus(self._ended.get(name, FunctionCalls()))
+
+    def take(self) -> dict[str, FunctionCalls]:
+        """Return the calls since the last time, by name."""
+        totals = self._ended.copy()
+        for name, read in self._living.copy().values():
+            totals[name] = read().plus(totals.get(name, FunctionCalls()))
+        taken, self._taken = self._taken, self._taken | totals
+        return {name: one.minus(taken.get(name, FunctionCalls())) for name, one in totals.items()}
+
+
 class Counting(Protocol):
     """A handle of a map."""
 
     name: str
+    functions: Functions
 
     def _take_calls(self) -> Calls:
         """Return the calls since the last time."""
@@ -56,7 +106,7 @@ class Tally:
 
     def __init__(self) -> None:
         self._handles: set[weakref.ref[Counting]] = set()
-        self._added: deque[tuple[str, Calls]] = deque()
+        self._added: deque[tuple[str, Calls, dict[str, FunctionCalls]]] = deque()
         self.sample = Sample()
 
     def follow(self, handle: Counting) -> None:
@@ -67,31 +117,38 @@ class Tally:
         """Return the handles that live."""
         return [one for reference in self._handles.copy() if (one := reference()) is not None]
 
-    def add(self, name: str, calls: Calls) -> None:
-        """Keep calls for the next `take`."""
-        if any(calls):
-            self._added.append((name, calls))
+    def add(self, handle: Counting) -> None:
+        """Keep a handle's new calls for the next `take`."""
+        calls = handle._take_calls()
+        functions = {name: one for name, one in handle.functions.take().items() if any(one)}
+        if any(calls) or functions:
+            self._added.append((handle.name, calls, functions))
 
     def forget(self) -> None:
         """Drop all counts. A forked child leaves them to its parent."""
         self.take()
         self.sample.take()
 
-    def take(self) -> dict[str, Calls]:
-        """Return the new calls of each map. Only one thread at a time may do this."""
+    def take(self) -> tuple[dict[str, Calls], dict[Function, FunctionCalls]]:
+        """Return the new calls of each map and function. Only one thread at a time may do this."""
         for handle in self.handles():
-            self.add(handle.name, handle._take_calls())
-        sums: dict[str, Calls] = {}
+            self.add(handle)
+        maps, functions = dict[str, Calls](), dict[Function, FunctionCalls]()
         for _ in range(len(self._added)):
-            name, calls = self._added.popleft()
-            sums[name] = sums.get(name, Calls()).plus(calls)
-        return sums
+            name, calls, of_functions = self._added.popleft()
+            maps[name] = maps.get(name, Calls()).plus(calls)
+            for function, one in of_functions.items():
+                functions[name, function] = one.plus(
+                    functions.get((name, function), FunctionCalls())
+                )
+        return maps, functions
 
 
 class AddCalls(Operation[None], frozen=True):
-    """Adds to the counts of maps. Any shard may take them."""
+    """Adds to the counts of maps and functions. Any shard may take them."""
 
     calls: dict[str, Calls]
+    functions: dict[Function, FunctionCalls]
     samples: dict[Place, int]
 
     def apply(self, rows: Rows, now: float) -> None:
@@ -101,6 +158,16 @@ class AddCalls(Operation[None], frozen=True):
             earlier = rows.records.get(CALLS, name.encode(), now)
             total = calls.plus(decode(earlier, type=Calls) if earlier else Calls())
             rows.records.put(CALLS, name.encode(), encode(total), deadline=now + KEPT_SECONDS)
+        for function, news in self.functions.items():
+            earlier = rows.records.get(FUNCTIONS, key := encode(function), now)
+            summed = news.plus(decode(earlier, type=FunctionCalls) if earlier else FunctionCalls())
+            rows.records.put(FUNCTIONS, key, encode(summed), deadline=now + KEPT_SECONDS)
+
+
+def functions_in(rows: Rows, now: float) -> dict[Function, FunctionCalls]:
+    """Return a shard's part of the counts of each function."""
+    found = rows.records.items(FUNCTIONS, now)
+    return {decode(key, type=Function): decode(calls, type=FunctionCalls) for key, calls in found}
 
 
 def calls_in(rows: Rows, now: float) -> dict[str, Calls]:

@@ -19,7 +19,7 @@ from cache.errors import OverloadedError
 from cache.store.addresses import IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.header import READ_MASK, SHORT, STAMP_SHIFT, Header
 from cache.store.items import REMOVALS, Head, Item, Items, encode_head, head_of
-from cache.store.large_values import LARGE_BYTES, REFERS, SPARE_BYTES_MAX, LargeValues
+from cache.store.large_values import LARGE_BYTES, REFERENCE, REFERS, SPARE_BYTES_MAX, LargeValues
 from cache.store.records import Logs, Records, after_prefix, number_of
 from cache.store.schema import MAP_SHIFT, PAGE_BYTES, PROBE_BITS, PROBES, WATCH_MAPS, weight
 from cache.store.settings import Settings, file_bytes_max
@@ -322,6 +322,14 @@ class Rows:
         """Return a key's entry, or None if it is absent."""
         entry = self.find(at)
         return self._whole(entry) if entry is not None and entry.deadline > now else None
+
+    def size_of(self, entry: Entry) -> int:
+        """Return the bytes of a value from `find`, with its file or its items, without reading those."""
+        if entry.value[:1] == REFERS and len(entry.value) == REFERENCE.size:
+            return int(REFERENCE.unpack(entry.value)[2])
+        return len(entry.value) + (
+            self.run("select bulk from entries where id = ?", (entry.id,)).get or 0
+        )
 
     def _whole(self, entry: Entry) -> Entry:
         is_large = entry.value[:1] == REFERS

@@ -51,6 +51,7 @@ from cache.store.header import (
 )
 from cache.store.large_values import LARGE_BYTES, remove_drafts
 from cache.store.operation import Check, Operation
+from cache.store.roster import Roster
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
 from cache.store.stating import AT, LimitIdleTimes, ReadSettings, State
@@ -70,6 +71,9 @@ A new life serves only when it is this old, so no process reads the old files af
 
 REVIEW_SECONDS: Final = 1.0
 """Seconds between two checks of the free space, and of the processes whose settings are in force."""
+
+LATE_SECONDS: Final = REVIEW_SECONDS + 2 * TRUST_SECONDS
+"""Seconds after a review at which an event loop publishes the counts of the calls since."""
 
 RECENT_BYTES_MAX: Final = 16 << 20
 REMEMBERED_BYTES: Final = 300
@@ -133,6 +137,8 @@ class Store:
         self._unlimited: list[At] = []
         """The shards whose entries may be older than a `max_idle` that this process has brought."""
         self._held: list[threading.RLock] = []
+        self._roster: Roster | None = None
+        """Lists this process, unless it only visits the store or is its member."""
         watch(self, Store._after_fork, before=Store._before_fork, in_parent=Store._after_fork)
 
     @staticmethod
@@ -149,6 +155,12 @@ class Store:
             if store.place and store.place.user not in (None, place.user):  # The user has changed.
                 stores.setdefault(store.place.meeting.resolve(), store)
         return stores.get(key) or stores.setdefault(key, Store(place, prepare, clock, layout))
+
+    def announce(self, place: Place) -> None:
+        """List this process among the application's, once it opens the files or if a server is loading it."""
+        if not place.is_visit:
+            self._roster = Roster.at(place)
+            self._roster.enter_if_loading(self)
 
     def enter(self, user: User, statement: Statement, place: Place | None = None) -> None:
         """Count a user of the store, and state its settings from the next call on."""
@@ -181,6 +193,8 @@ class Store:
                     self._close_files()
                     self._drop_files()
                     release_mappings()
+            if self._roster is not None and not self._users:
+                self._roster.leave(self)
 
     def publish(self) -> None:
         """Add this process's calls to the store's counts now, instead of at the next review."""
@@ -420,6 +434,11 @@ class Store:
             if moment >= self._review_at or files.header.numbers[SETTINGS] != self._settings_seen:
                 self._review(files)
                 self._publish(*self._users)
+                if files.life is not None and (loop := running_loop()) is not None:
+                    # No further call may come. One that follows this timer begins the next review.
+                    loop.call_later(
+                        LATE_SECONDS, _publish_late, weakref.ref(self), context=Context()
+                    )
                 self._review_at = moment + REVIEW_SECONDS
             while self._unlimited:
                 with suppress(OverloadedError):  # Reads and deletes must work on a full disk.
@@ -430,13 +449,14 @@ class Store:
 
     def _publish(self, *users: User) -> None:
         for user in users:
-            if not (calls := user.tally.take()) or self.files.life is None:
+            calls, functions = user.tally.take()
+            if not (calls or functions) or self.files.life is None:
                 continue
             samples = user.tally.sample.take()
             with suppress(CacheError):  # A full disk loses the counts, and fails no call.
                 for at in parts("")[:COUNT_SHARDS]:
                     with suppress(BusyError):
-                        self.files.run(AddCalls(at, calls, samples))
+                        self.files.run(AddCalls(at, calls, functions, samples))
                         break
 
     def _leave_parent(self) -> None:
@@ -458,6 +478,8 @@ class Store:
 
     def _open(self, place: Place) -> Files:
         machine.allow_descriptors()
+        if self._roster is not None and not place.is_visit:
+            self._roster.enter(self)
         try:
             life = join(place, self._prepare_life, open_homes())
         except FileNotFoundError as error:
@@ -572,6 +594,12 @@ class Store:
             lock.release()
         if held and self.files.pid != os.getpid():
             self._leave_parent()
+
+
+def _publish_late(reference: weakref.ref[Store]) -> None:
+    if (store := reference()) is not None and not store.files.is_closed:
+        with suppress(CacheError):
+            store.publish()
 
 
 def open_homes() -> set[Path]:

@@ -21,6 +21,7 @@ class HostReads:
     def __init__(self, place: Place, statement: Statement, tally: Tally, bytes_max: int) -> None:
         self.tally = tally
         self._store = Store.at(place, layout=WORKER)
+        self._store.announce(place)
         self._entry = statement, place
         self._is_entered = False
         self._opened: tuple[Files | None, Cells | None] = None, None

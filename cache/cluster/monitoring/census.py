@@ -12,7 +12,7 @@ from msgspec.msgpack import decode
 
 from cache.features.stores.operations import PENDING, Pending
 from cache.store.addresses import parts
-from cache.store.counts import Calls, calls_in
+from cache.store.counts import Calls, Function, FunctionCalls, calls_in, functions_in
 from cache.store.eviction import Purge
 from cache.store.hot_keys import Samples, samples_in
 from cache.store.operation import Operation
@@ -54,11 +54,24 @@ class MapCensus:
 class Census:
     """The figures of a store."""
 
-    maps: dict[str, MapCensus]
-    bytes: int
-    pinned: int
+    maps: dict[str, MapCensus] = field(default_factory=dict)
+    functions: dict[Function, FunctionCalls] = field(default_factory=dict)
+    bytes: int = 0
+    pinned: int = 0
     """The bytes that count towards the limit, and those of them that are never evicted."""
-    samples: Samples
+    samples: Samples = field(default_factory=Samples)
+
+    def plus(self, other: Census) -> Census:
+        """Return the figures of two shards together."""
+        maps, functions = dict(self.maps), dict(self.functions)
+        for name, one in other.maps.items():
+            maps[name] = one.plus(maps.get(name, MapCensus()))
+        for function, calls in other.functions.items():
+            functions[function] = calls.plus(functions.get(function, FunctionCalls()))
+        size, pinned = self.bytes + other.bytes, self.pinned + other.pinned
+        return Census(
+            dict(sorted(maps.items())), functions, size, pinned, self.samples + other.samples
+        )
 
     @property
     def total(self) -> MapCensus:
@@ -71,19 +84,14 @@ class Census:
 
 def take_census(run: Run, send: Run) -> Census:
     """Read all shards. The time does not depend on the number of entries. `send` may fail silently."""
-    maps: dict[str, MapCensus] = {}
-    size = pinned = 0
-    samples = Samples()
+    census = Census()
     for part in parts(""):
         shard, has_due = run(_CountShard(part))
         if has_due:  # Only writers free expired entries, and there may be none.
             send(Purge(part))
             shard, _ = run(_CountShard(part))
-        for name, one in shard.maps.items():
-            maps[name] = maps.get(name, MapCensus()).plus(one)
-        size, pinned = size + shard.bytes, pinned + shard.pinned
-        samples += shard.samples
-    return Census(dict(sorted(maps.items())), size, pinned, samples)
+        census = census.plus(shard)
+    return census
 
 
 class _CountShard(Operation[tuple[Census, bool]], frozen=True):
@@ -104,7 +112,8 @@ class _CountShard(Operation[tuple[Census, bool]], frozen=True):
             if name and HIDDEN not in name
         }
         size, pinned = sum(one.bytes for one in totals.values()), totals.get(None, Totals()).bytes
-        return Census(maps, size, pinned, samples_in(rows, now)), rows.has_due(now)
+        census = Census(maps, functions_in(rows, now), size, pinned, samples_in(rows, now))
+        return census, rows.has_due(now)
 
 
 def _queue(rows: Rows, name: str) -> tuple[int, bool]:

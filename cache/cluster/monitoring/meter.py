@@ -9,10 +9,11 @@ from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import compress
 from typing import Final
 
 from cache.cluster.monitoring.histogram import BOUNDS, add_up, empty
-from cache.cluster.monitoring.report_types import (
+from cache.cluster.monitoring.status import (
     STEP,
     STEPS,
     MapCounts,
@@ -20,7 +21,7 @@ from cache.cluster.monitoring.report_types import (
     Measurements,
     TrendStep,
 )
-from cache.store.hot_keys import SAMPLE_EVERY, Place, Samples
+from cache.store.hot_keys import Place, Sample, Samples
 from cache.values.codec import encode_key
 
 MAPS_MAX: Final = 256
@@ -61,7 +62,7 @@ class Meter:
         self._durations: dict[Kind, list[int]] = {}
         self._seconds: dict[Kind, float] = {}
         self._looks: tuple[_Look, ...] = ()
-        self._skipped = 0
+        self._turns = Sample().turns
         self.trends: deque[TrendStep] = deque(maxlen=STEPS)
         """The finished steps, oldest first."""
 
@@ -73,11 +74,7 @@ class Meter:
             counts, self._seconds[kind] = self._durations.setdefault(kind, empty()), 0.0
         counts[bisect_left(BOUNDS, seconds)] += len(keys)
         self._seconds[kind] += seconds * len(keys)
-        if kind[1]:
-            self._skipped += len(keys)
-        if self._skipped >= SAMPLE_EVERY and self._looks:
-            self._skipped %= SAMPLE_EVERY
-            sample = keys[len(keys) - 1 - self._skipped :: -SAMPLE_EVERY]
+        if kind[1] and (sample := list(compress(keys, self._turns))):
             self.add_samples(Counter((kind[0], _encoded(key)) for key in sample))
         if seconds >= SLOW and len(keys) == 1 and self._looks:
             slow, place = self._looks[-1].slow, (kind[0], _encoded(keys[0]))
@@ -92,7 +89,7 @@ class Meter:
                 look.hot = Counter(dict(look.hot.most_common(KEYS_MAX // 2)))
 
     def durations(self) -> list[tuple[str, str, list[int], float]]:
-        """Return the `durations` of a `MetricsReport`."""
+        """Return the `durations` of a `Readings`."""
         return [
             (kind[0], "read" if kind[1] else "write", list(counts), self._seconds[kind])
             for kind, counts in sorted(self._durations.items())
@@ -119,8 +116,9 @@ class Meter:
         return {
             "seconds": max(0.0, now - looks[0].at),
             "maps": _between(looks[0], new),
-            "hot": [(*key, count * SAMPLE_EVERY) for key, count in hot.most_common(KEYS_REPORTED)],
+            "hot": [(*key, count) for key, count in hot.most_common(KEYS_REPORTED)],
             "slow": [(*key, *call) for call, key in slow[:KEYS_REPORTED]],
+            "trends": list(self.trends),
         }
 
 
@@ -161,6 +159,7 @@ def _trend(first: _Look, last: _Look) -> TrendStep:
                 round(sum(one["durations"][0]) * scale),
             )
             for name, one in maps.items()
+            if one["hits"] or one["misses"] or any(one["durations"][0])
         },
     )
 

@@ -10,15 +10,22 @@ from prometheus_client import CollectorRegistry, Metric, generate_latest
 from prometheus_client.registry import Collector
 
 from cache.cluster.monitoring.histogram import BOUNDS
-from cache.cluster.monitoring.readings import BY_MAP, BY_TASK, DURATIONS, Reading, describe
-from cache.cluster.monitoring.report_types import MetricsReport
+from cache.cluster.monitoring.readings import (
+    BY_FUNCTION,
+    BY_MAP,
+    BY_TASK,
+    DURATIONS,
+    Reading,
+    describe,
+)
+from cache.cluster.monitoring.status import Readings
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """Every release of Prometheus reads this version, and our names need no later one."""
 
 
-def exposition(reports: Iterable[MetricsReport]) -> str:
-    """Return the text of `/metrics` for the reports that `inspect("metrics")` gives, one of each member."""
+def exposition(reports: Iterable[Readings]) -> str:
+    """Return the text of `/metrics` for the readings of some members."""
     scrape = _Scrape()
     for report in reports:
         member = {"member": report["name"]}
@@ -28,6 +35,10 @@ def exposition(reports: Iterable[MetricsReport]) -> str:
         for name, figures in report["maps"].items():
             for field, reading in BY_MAP.items():
                 scrape.add(reading, {**member, "map": name}, figures[field])
+        for function in report["functions"]:
+            labels = {**member, "map": function["map"], "function": function["name"]}
+            for counted, reading in BY_FUNCTION.items():
+                scrape.add(reading, labels, function[counted])
         for name, call, counts, seconds in report["durations"]:
             labels = {**member, "map": name, "call": call}
             for bound, count in zip((*BOUNDS, "+Inf"), accumulate(counts), strict=True):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from cache.cluster.monitoring.report_types import MapField
+from cache.cluster.monitoring.status import FunctionField, MapField
 
 NORMAL: Final = "Nothing."
 
@@ -62,6 +62,17 @@ BY_MAP: Final[Mapping[MapField, Reading]] = {
         "Give the map a limit, or add members."),
 }
 """The readings of each map, by their field in `MapCounts`."""
+
+BY_FUNCTION: Final[Mapping[FunctionField, Reading]] = {
+    "hits": Reading("function.hits", "counter", "Calls of a cached function that got a stored value."),
+    "misses": Reading("function.misses", "counter", "Calls of a cached function that waited for a load.",
+        "Look for an argument that always differs, or a short time to live."),
+    "loads": Reading("function.loads", "counter", "Times that a cached function itself was called."),
+    "errors": Reading("function.errors", "counter", "Loads of a cached function that raised.",
+        "Read the application's log."),
+    "load_seconds": Reading("function.load_seconds", "counter", "Time that a cached function's loads took."),
+}
+"""The readings of each cached function, by their field in `FunctionCounts`."""
 
 BY_TASK: Final[Mapping[str, Reading]] = {
     "running": Reading("runs.running", "gauge", "Runs that execute now."),
@@ -185,7 +196,7 @@ COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
 GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "copies.sessions": ("Hosts and clients that keep copies of this member's keys.", NORMAL),
     "host.memory_limit_bytes": ("The memory limit of the store.", NORMAL),
-    "host.processes": ("Processes that have the store open.",
+    "host.processes": ("Workers of this host, and its member if it has one.",
         "Outside reloads, look for processes that do not exit."),
     "http.port": ("The HTTP port that this process holds, or 0.", NORMAL),
     "member.awareness": ("This member's doubt about its own health; 0 is healthy.",

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from cache.cluster.calls.messages import WireKey
 from cache.cluster.calls.serving import Server
 from cache.cluster.monitoring.meter import Kind, Meter
-from cache.cluster.monitoring.report_types import STEP, STEPS
+from cache.cluster.monitoring.status import STEP, STEPS
 from cache.runtime.clock import Clock
 from cache.runtime.scope import Scope
 from cache.store.policies import HIDDEN

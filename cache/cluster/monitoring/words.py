@@ -7,6 +7,8 @@ from typing import Final
 
 UNITS: Final = ((86_400, "d"), (3600, "h"), (60, "min"), (1, "s"), (1e-3, "ms"), (1e-6, "us"))
 
+SHOWN_LENGTH_MAX: Final = 500
+
 
 def many(count: int, one: str, several: str = "") -> str:
     """Return a count with its noun: "1 copy", "1,024 copies"."""
@@ -18,6 +20,17 @@ def listed(names: Sequence[str]) -> str:
     if len(names) > 4:
         names = [*names[:3], f"{len(names) - 3} more"]
     return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+
+
+def problem(level: str, title: str, detail: str, todo: str) -> dict[str, str]:
+    """Return a state that an operator should know. Its level is one of act, look, wait and note."""
+    return {"level": level, "title": title, "detail": detail, "todo": todo}
+
+
+def shown(value: object) -> str:
+    """Return the beginning of a value, as Python writes it."""
+    text = repr(value)
+    return text if len(text) <= SHOWN_LENGTH_MAX else f"{text[: SHOWN_LENGTH_MAX - 1]}…"
 
 
 def span(seconds: float) -> str:

@@ -151,14 +151,14 @@ class HostPart(SharedPart["HostLog"]):
         )
 
     def observer(self) -> Observer:
-        from cache.cluster.monitoring.host_reports import observer_of
+        from cache.cluster.monitoring.host_status import observer_of
 
         return observer_of(self._host)
 
     def inspect(self, what: str) -> Any:  # Any: MessagePack values
-        from cache.cluster.monitoring.host_reports import Reports
+        from cache.cluster.monitoring.host_status import HostReporter
 
-        return Reports(self._host).report(what)
+        return HostReporter(self._host).report(what)
 
 
 def _no_admission() -> NoReturn:

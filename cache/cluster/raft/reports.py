@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from cache.cluster.monitoring.report_types import NOT_CREATED
+from cache.cluster.monitoring.status import NOT_CREATED
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.hosted_group import HostedGroup

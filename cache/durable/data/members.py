@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from cache.durable.data import marks, transitions
@@ -9,11 +11,18 @@ from cache.durable.data.declarations import Declaration, declare_tasks
 from cache.durable.data.duties import declare_schedules, retire_undeclared
 from cache.durable.data.holding import give_back
 from cache.durable.data.operation import Operation
+from cache.durable.data.requests import add_receipt
 from cache.durable.data.rows import Activity, Offer, Row, RunState, ScheduleRecord, lane_of
 from cache.durable.data.schema import FORMAT
 from cache.durable.data.tables import Tables, encode
 from cache.durable.values import Failure
 from cache.errors import Fatal
+
+DEATH: Final = "\tdeath "
+"""Precedes a worker's name in the id of the receipt that has its `Death`."""
+
+DEATH_KEEP: Final = 600.0
+RUNS_NAMED: Final = 5
 
 _HELD = "worker IS NOT NULL AND activity IN (0, 1, 2) AND worker = ?"
 
@@ -66,6 +75,17 @@ class Interrupted(msgspec.Struct, frozen=True, array_like=True):
     failed: list[str]
 
 
+class Death(msgspec.Struct, frozen=True, array_like=True):
+    """The removal of a worker that had died or frozen."""
+
+    worker: str
+    at: float
+    repeated: int
+    failed: int
+    runs: list[str]
+    """The ids of the first of these runs."""
+
+
 class Remove(Operation[Interrupted], frozen=True):
     """Remove a worker, and free all that it holds. If it has died or frozen, `crashes_max` is not None.
 
@@ -94,6 +114,10 @@ class Remove(Operation[Interrupted], frozen=True):
             else:
                 transitions.end(tables, run, RunState.FAILED)
                 found.failed.append(run.id)
+        if limit is not None and offer is not None:
+            runs = [*found.failed, *found.repeated][:RUNS_NAMED]
+            death = Death(self.worker, tables.now, len(found.repeated), len(found.failed), runs)
+            add_receipt(tables, DEATH + self.worker, "", encode(death), DEATH_KEEP)
         tables.write("UPDATE jobs_singletons SET worker = NULL WHERE worker = ?", (self.worker,))
         tables.write(
             "DELETE FROM jobs_turns WHERE holder = ? OR until < ?", (self.worker, tables.now - 3600)

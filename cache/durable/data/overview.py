@@ -8,21 +8,21 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
-from cache.durable.data.queries import CountRuns, FindRuns, LongQuery, Page
+from cache.durable.data.members import DEATH, Death
+from cache.durable.data.queries import CountRuns, FindRuns, LongQuery, Page, tasks_in
 from cache.durable.data.rows import Row, RunState, StepKind, StepRecord, lane_of
 from cache.durable.data.tables import LAST, Tables
-from cache.durable.values import Failure
+from cache.durable.values import LED_TO, Failure
 
 SAMPLE: Final = 1000
 """The runs of one task from which durations and the reasons to wait are taken."""
 
 TICKS_MAX: Final = 8
 
-IDENTIFIERS: Final = re.compile(
-    r"\bat 0x[0-9a-f]+|\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b[0-9a-f]{24,}\b",
-    re.IGNORECASE,
-)
-"""Addresses of objects, UUIDs and hashes. Any other part of a message may tell two causes apart."""
+SEARCHED: Final = 100_000
+"""The latest runs in whose ids a search looks for a part. It finds the beginning of any id."""
+
+FRAME: Final = re.compile(r'^  File ".*", line \d+', re.MULTILINE)
 
 
 class Figures(msgspec.Struct, array_like=True):
@@ -36,6 +36,13 @@ class Figures(msgspec.Struct, array_like=True):
     """Those that ended within the window."""
     p50: float | None = None
     p99: float | None = None
+    succeeded: int = 0
+    """Those of `ended` that are done."""
+    done_at: float = 0.0
+    failed_at: float = 0.0
+    """The latest ends of either kind."""
+    streak: int = 0
+    """Those that have failed since `done_at`."""
 
 
 class ReadFigures(LongQuery[dict[str, Figures]], frozen=True):
@@ -47,24 +54,83 @@ class ReadFigures(LongQuery[dict[str, Figures]], frozen=True):
         """See `Operation.apply`."""
         tasks = {task: Figures(counts) for task, counts in CountRuns().apply(tables).items()}
         for task, figures in tasks.items():
-            latest = tables.read(
-                "SELECT ended - submitted FROM jobs_runs WHERE state = 'done' AND task = ?"
-                " ORDER BY seq DESC LIMIT ?",
-                (task, SAMPLE),
+            done, failed = (
+                tables.read(
+                    "SELECT submitted, ended FROM jobs_runs WHERE state = ? AND task = ?"
+                    " ORDER BY seq DESC LIMIT ?",
+                    (state, task, SAMPLE),
+                )
+                for state in ("done", "failed")
             )
-            if took := sorted(seconds for (seconds,) in latest):
+            if took := sorted(ended - submitted for submitted, ended in done):
                 figures.p50, figures.p99 = took[len(took) // 2], took[len(took) * 99 // 100]
+            figures.done_at = max((ended for _, ended in done), default=0.0)
+            figures.failed_at = max((ended for _, ended in failed), default=0.0)
+            figures.streak = sum(ended > figures.done_at for _, ended in failed)
         for task, worker, count in tables.read(
             "SELECT task, worker, count(*) FROM jobs_runs WHERE state = 'running' GROUP BY task, worker"
         ):
             tasks.setdefault(task, Figures()).running[worker or ""] = count
-        for task, count in tables.read(
-            "SELECT task, count(*) FROM jobs_runs WHERE kept > 0 AND kept IN (1, 2, 3) AND ended > ?"
-            " GROUP BY task",
+        for task, state, count in tables.read(
+            "SELECT task, state, count(*) FROM jobs_runs"
+            " WHERE kept > 0 AND kept IN (1, 2, 3) AND ended > ? GROUP BY task, state",
             (tables.now - self.window,),
         ):
-            tasks.setdefault(task, Figures()).ended = count
+            figures = tasks.setdefault(task, Figures())
+            figures.ended += count
+            figures.succeeded += count * (state == RunState.DONE)
         return tasks
+
+
+class ReadDeaths(LongQuery[list[Death]], frozen=True):
+    """Return the recent deaths of workers, the newest first."""
+
+    limit: int
+
+    def apply(self, tables: Tables) -> list[Death]:
+        """See `Operation.apply`."""
+        found = tables.read(
+            "SELECT value FROM jobs_receipts WHERE id > ? AND id < ? AND expires + 0 > ?"
+            " ORDER BY expires + 0 DESC LIMIT ?",
+            (DEATH, DEATH + LAST, tables.now, self.limit),
+        )
+        return [msgspec.msgpack.decode(one, type=Death) for (one,) in found]
+
+
+class SearchRuns(LongQuery[Page], frozen=True):
+    """Read the latest runs that meet `query`, and have a text in their task or their id, in any case."""
+
+    text: str
+    query: FindRuns
+
+    def apply(self, tables: Tables) -> Page:
+        """See `Operation.apply`."""
+        query, part = self.query, self.text.lower()
+        names = {task for state in RunState for task in tasks_in(tables, state)}
+        tasks = [one for one in sorted(names) if part in one.lower() and query.task in (None, one)]
+        queries = [msgspec.structs.replace(query, task=one) for one in tasks]
+        queries.append(msgspec.structs.replace(query, key=self.text))
+        runs = [run for one in queries for run in one.apply(tables).runs]
+        found = {run.seq: run for run in (*runs, *self._with_part(tables, part))}
+        newest = sorted(found, reverse=True)[: query.limit]
+        return Page([found[seq] for seq in newest], tables.workers(), tables.now)
+
+    def _with_part(self, tables: Tables, part: str) -> list[Row]:
+        query = self.query
+        end = query.before or (tables.read("SELECT max(seq) FROM jobs_runs")[0][0] or 0) + 1
+        # A database may know the case of ASCII alone, so other characters are compared here.
+        pattern = re.sub(r"[^\x20-\x7e]", "_", re.sub(r"[!%_]", r"!\g<0>", part))
+        own = {"task || '' = ?": query.task, "state || '' = ?": query.state and query.state.value}
+        given = {
+            "seq < ?": end,
+            "seq >= ?": end - SEARCHED,
+            "lower(id) LIKE ? ESCAPE '!'": f"%{pattern}%",
+        }
+        conditions = given | {text: value for text, value in own.items() if value}
+        limit = query.limit if part.isascii() else SAMPLE
+        where = f"{' AND '.join(conditions)} ORDER BY seq DESC LIMIT ?"
+        runs = tables.runs(where, (*conditions.values(), limit))
+        return [run for run in runs if part in run.id.lower()]
 
 
 class ReadDue(LongQuery[list[tuple[int, Page]]], frozen=True):
@@ -119,7 +185,9 @@ class Fault(msgspec.Struct, frozen=True, array_like=True):
     step: str | None
     error: str
     cause: str
-    """Equal for the same error in the same step of the same task."""
+    """Equal for the same class of error from the same line, in the same step of the same task."""
+    workflow: str | None
+    """The run that has to be retried in its place, if this one does the work of a step."""
 
 
 class FindFaults(LongQuery[list[Fault]], frozen=True):
@@ -138,8 +206,27 @@ def _fault(tables: Tables, run: Row) -> Fault:
     steps = tables.steps(run.seq) if run.details.has_steps else {}
     step, failure = origin_of(run.details.failure, steps)
     error = failure.root if failure else ""
-    cause = xxh3_64_hexdigest(ascii((run.task, step, IDENTIFIERS.sub("", error))).encode())
-    return Fault(run.seq, run.id, run.task, run.ended or 0.0, run.details.code, step, error, cause)
+    workflow = None if run.details.is_cancelled else workflow_of(tables, run)
+    # Messages differ by the addresses and ids in them. They only stand in for a missing traceback.
+    frames = FRAME.findall(failure.trace.partition(LED_TO)[0]) if failure else []
+    where = (frames[0], frames[-1]) if frames else re.sub(r"\S*\d\S*", "", error)
+    parts = run.task, step, error.partition(":")[0], where, workflow is None
+    cause, ended = xxh3_64_hexdigest(ascii(parts).encode()), run.ended or 0.0
+    return Fault(run.seq, run.id, run.task, ended, run.details.code, step, error, cause, workflow)
+
+
+def workflow_of(tables: Tables, run: Row) -> str | None:
+    """Return the id of the outermost workflow whose step a run does; empty if that is not remembered.
+
+    A `call_id` is that id, followed by places and generations. The id may itself look like those.
+    """
+    if not (rest := run.details.call_id):
+        return None
+    while (shorter := re.sub(r"[/~]\d+\Z", "", rest)) != rest:
+        found = tables.by_id(rest := shorter)
+        if found and found.details.has_steps and not found.details.call_id and found.seq < run.seq:
+            return found.id
+    return ""
 
 
 def origin_of(
@@ -164,6 +251,8 @@ class Timeline(msgspec.Struct, frozen=True, array_like=True):
     page: Page
     steps: dict[str, StepRecord]
     left_out: int
+    workflow: str | None
+    """See `workflow_of`."""
 
 
 class ReadTimeline(LongQuery[Timeline | None], frozen=True):
@@ -182,7 +271,8 @@ class ReadTimeline(LongQuery[Timeline | None], frozen=True):
         shown = {place: steps[place] for place in places[: self.limit]}
         for step in shown.values():
             step.result = step.result and b""
-        return Timeline(Page([run], tables.workers(), tables.now), shown, len(places) - len(shown))
+        page = Page([run], tables.workers(), tables.now)
+        return Timeline(page, shown, len(places) - len(shown), workflow_of(tables, run))
 
 
 class ReadTicks(LongQuery[list[list[RunState]]], frozen=True):

@@ -355,6 +355,8 @@ class StepRecord(msgspec.Struct, array_like=True):
     """The `Catalog.code` that has begun it."""
     is_accepted: bool = False
     """Whether an operator has allowed other arguments than the recorded ones."""
+    expects: str = ""
+    """The name of a signal's type, if it has one."""
 
     @property
     def has_ended(self) -> bool:

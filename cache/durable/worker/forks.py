@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from cache.durable.data.awaiting import Abandon
 from cache.durable.data.rows import StepKind, ending_name
 from cache.durable.frames import CURRENT
+from cache.durable.trials import refusal_of
 from cache.durable.values import Failure
 from cache.durable.worker.branch import Branch
 from cache.durable.worker.execution import Execution, Mode
@@ -59,12 +60,13 @@ def _end_of(execution: Execution, place: str, wait: Coroutine[Any, Any, Any]) ->
     record, name = execution.steps.get(place), None
     if record is not None and record.has_ended:
         return -math.inf
+    kind: Any = Any
     if getattr(wait, "__qualname__", "") == "signal":
-        name = inspect.getcoroutinelocals(wait)["name"]
+        name, kind = map(inspect.getcoroutinelocals(wait).get, ("name", "kind"))
     elif record is not None and record.kind is StepKind.CALL:
         name = ending_name(place, record.digest)
-    has_mail = isinstance(name, str) and execution.mail.has(name)
-    arrived = execution.mail.oldest(str(name)).arrived if has_mail else math.inf
+    mail = execution.mail.named(name) if isinstance(name, str) else ()
+    arrived = next((one.arrived for one in mail if not refusal_of(one.value, kind)), math.inf)
     until = None if record is None or record.kind is StepKind.CALL else record.until
     return min(arrived, math.inf if until is None else until)
 

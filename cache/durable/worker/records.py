@@ -99,6 +99,10 @@ class Mailbox:
         """Return whether there is mail of this name."""
         return name in self._mail
 
+    def named(self, name: str) -> Iterable[Mail]:
+        """Return all mail of a name, the oldest first."""
+        return self._mail.get(name, ())
+
     def oldest(self, name: str) -> Mail:
         """Return the oldest mail of a name that has some."""
         return self._mail[name][0]

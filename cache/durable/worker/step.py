@@ -74,6 +74,15 @@ class Step:
         self.received.append(mail.number)
         return mail.value
 
+    async def refuse(self, name: str, reason: Failure) -> None:
+        """Drop mail that has arrived, and record that as a failed attempt. The step stays open."""
+        self.receive(name)
+        self.record = replace(
+            self.record, attempts=self.attempts(reason), failures=self.record.failures + 1
+        )
+        self.started = self.execution.client.clock.wall()
+        await self.commit()
+
     async def end(self, outcome: bytes | Failure) -> None:
         """Record the outcome."""
         if isinstance(outcome, bytes):

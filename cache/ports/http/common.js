@@ -1,8 +1,8 @@
 "use strict";
-/* The script that both pages share. port.py puts it before each page's own, which defines:
+/* The script that both pages share. server.py puts it before each page's own, which defines:
    D, the latest answer of each endpoint; S, the state of the page; TERMS, QUESTIONS and SOURCE, its texts;
    EVERY, the seconds between two reads of each endpoint; readMore(), for reads that depend on those;
-   ask(), which returns the four answers; and draw(). */
+   SURE, the dialog of each change; ask(), which returns the four answers; and draw(). */
 
 /* ---- words and numbers --------------------------------------------------- */
 const $ = (s, e = document) => e.querySelector(s);
@@ -74,14 +74,15 @@ function announce(problem, calmNews, calmTitle, shape) {
 /* ---- reading and writing ------------------------------------------------- */
 /** The token arrives in the fragment, which browsers do not send, or by the form. It lasts as long as the tab. */
 const keepToken = text => { sessionStorage.token = text.trim().replace(/[^!-~]/g, "?"); $("#wrong").hidden = true; };
+const tokenIn = link => { const given = link.match(/#token=(.+)/); return given && new URLSearchParams(`t=${given[1].replace(/[+&]/g, encodeURIComponent)}`).get("t"); };
 function takeToken() {
-  const given = location.hash.match(/^#token=(.+)/);
-  if (given) { keepToken(new URLSearchParams(`t=${given[1].replace(/[+&]/g, encodeURIComponent)}`).get("t")); history.replaceState(null, "", location.pathname); }
+  const given = tokenIn(location.hash);
+  if (given) { keepToken(given); history.replaceState(null, "", location.pathname); }
   return given;
 }
 takeToken();
 addEventListener("hashchange", () => takeToken() && look());       // A link that differs only in its fragment loads no page.
-$("#enter").addEventListener("submit", e => { e.preventDefault(); keepToken($("#enter input").value); $("#enter input").value = ""; look(); });
+$("#enter").addEventListener("submit", e => { e.preventDefault(); const { value } = $("#enter input"); keepToken(tokenIn(value) ?? value); $("#enter input").value = ""; look(); });
 async function send(what, query, options) {
   const token = sessionStorage.token, answer = await fetch(`api/${what}?${new URLSearchParams(query)}`, { ...options, headers: { ...options.headers, ...token && { Authorization: `Bearer ${token}` } } });
   if (token === sessionStorage.token) { $("main").hidden = answer.status === 401; $("#enter").hidden = answer.status !== 401; $("#wrong").hidden = !token; }
@@ -115,13 +116,35 @@ async function look() {
 }
 addEventListener("load", () => { look(); setInterval(() => document.hidden || look(), 1000); });
 
+/* ---- before something changes: what will happen, in words ---------------- */
+const warn = text => h`<p class="warn">${ICON.look}<span>${text}</span></p>`;
+const sure = $("#sure");
+function confirmed(act, data) {
+  const { title, text, verb, keep, body } = SURE[act](data), form = $("form", sure);
+  form.replaceChildren(); show("#sure form", h`<h2 id="sure-h">${title}</h2>${text}<p class="warn" id="not" role="alert" hidden></p><div class="acts"><button class="do" type="button" data-close autofocus>${keep}</button><button class="do go">${verb}</button></div>`);
+  form.onsubmit = async e => {
+    e.preventDefault();
+    const refuse = (text, mayRepeat = true) => { $("#not").hidden = false; $("#not").textContent = text; $(".go", form).disabled = !mayRepeat; }, value = new FormData(form).get("value");
+    try { if (value != null) body.value = JSON.parse(value); } catch { return refuse("This is not JSON. A text needs quotes: \"yes\""); }
+    $(".go", form).disabled = true;
+    try { const { said } = await call(act, { body }); sure.close(); tell(said); turns = 0; S.isChanged = true; look(); } catch (error) {
+      // After a timeout or a failure of the server the change may still be applied, and a second signal would count, too.
+      refuse(error.isRefusal ? `Not done: ${error.message}` : `It may have been done, or may still be. Look before you repeat it. No confirmation came: ${error.message}`, !!error.isRefusal);
+    }
+  };
+  sure.showModal();
+}
+function tell(text) { const s = $("#said"); s.hidden = false; s.textContent = text; clearTimeout(tell.t); tell.t = setTimeout(() => s.hidden = true, 6000); }
+
 /* ---- hands --------------------------------------------------------------- */
 const tip = $("#tip");
 function hint(text, x, y) { tip.hidden = !text; if (!text) return; tip.textContent = text; const r = tip.getBoundingClientRect(); tip.style.left = `${Math.max(8, Math.min(x, innerWidth - r.width - 8))}px`; tip.style.top = `${y + r.height + 8 > innerHeight ? y - r.height - 34 : y}px`; }
 const about = e => { const t = e.target.closest?.("[data-tip]"); if (!t) return hint(); const r = t.getBoundingClientRect(); t.setAttribute("aria-describedby", "tip"); hint(t.dataset.tip, r.left, r.bottom + 6); };
 addEventListener("mouseover", about); addEventListener("focusin", about);
 addEventListener("click", e => {
-  const { sort, copy } = e.target.closest("[data-sort],[data-copy]")?.dataset ?? {};
+  const data = e.target.closest("[data-sort],[data-copy],[data-act],[data-close]")?.dataset ?? {}, { sort, copy, act, close } = data;
+  if (close != null) sure.close();
+  if (act) confirmed(act, data);
   if (sort) { S.up = S.by === sort ? !S.up : sort === "name"; S.by = sort; draw(); }
   if (copy) { navigator.clipboard?.writeText(copy); hint("Copied", e.clientX, e.clientY + 14); }
 });

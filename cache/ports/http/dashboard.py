@@ -12,29 +12,29 @@ from typing import Any, Final, Literal
 
 from cache.cluster.admission.requests import JoinRequest
 from cache.cluster.monitoring.observer import Observer
-from cache.cluster.monitoring.report_types import EventText, ViewedMember, validated
-from cache.cluster.monitoring.view_types import Problem
+from cache.cluster.monitoring.status import Json, ListedMember, validated
+from cache.cluster.monitoring.words import problem
 from cache.cluster.work_link import WorkSource
 from cache.errors import CacheError, ConfigError
 from cache.ports.http.server import Endpoint
 from cache.runtime.asyncio_cleanup import time_limit
+from cache.values.codec import decode_key
+from cache.values.keys import Key
 
 # Any: JSON values, in this whole module.
 
 Review = Callable[[Literal["pending", "approve", "reject"], str], Awaitable[object]]
 """Lists or decides requests to join, like `RemoteMember.review_joins`."""
 
+Delete = Callable[[str, Key], Awaitable[bool]]
+"""Deletes a key of a map, and returns whether it was there."""
+
+VIEWS: Final = ("overview", "partitions", "maps", "functions", "groups", "keys", "traffic")
 LISTS: Final = ("failed", "waiting", "tasks", "schedules", "singletons")
 CHANGES_MAX: Final = 20
 """Number of changes that appear among the events."""
 
 JOINS_TIMEOUT: Final = 1.0
-
-
-class _Change(EventText):
-    """A change that somebody made on this dashboard."""
-
-    id: str
 
 
 class Dashboard:
@@ -45,6 +45,8 @@ class Dashboard:
         observer: describes the cluster.
         review: reaches the requests to join.
         work: returns the source of durable work, if this process has one.
+        delete: reaches the entries.
+        shows_values: whether a search of keys returns their values.
         is_apart: whether this process is `cache dashboard`, and not a part of the application.
     """
 
@@ -54,7 +56,9 @@ class Dashboard:
         observer: Observer,
         review: Review,
         work: Callable[[], WorkSource | None],
+        delete: Delete,
         *,
+        shows_values: bool = False,
         is_apart: bool = False,
     ) -> None:
         self._is_apart = is_apart
@@ -62,25 +66,36 @@ class Dashboard:
         self._observer = observer
         self._review = review
         self._work = work
-        self._changes: deque[_Change] = deque(maxlen=CHANGES_MAX)
+        self._delete = delete
+        self._shows_values = shows_values
+        self._changes: deque[Json] = deque(maxlen=CHANGES_MAX)
         self.reads: dict[str, Endpoint] = {
-            **observer.endpoints(),
+            **{name: partial(self._view, name) for name in VIEWS},
             **{name: partial(self._read_work, name) for name in (*LISTS, "run", "runs")},
+            "explain": lambda query: observer.explain(query.get("map", ""), query.get("key", "")),
+            "entries": self._entries,
             "events": self._events,
             "work": self._summary,
             "server": self._server,
         }
         self.changes: dict[str, Endpoint] = {
             name: partial(self._change, name)
-            for name in ("retry", "cancel", "send", "approve", "reject")
+            for name in ("retry", "cancel", "send", "approve", "reject", "delete")
         }
 
     async def _server(self, _: object) -> dict[str, bool]:
         """Respond without asking anybody, so that a page can tell which side is silent."""
         return {"is_apart": self._is_apart}
 
-    async def _events(self, _: object) -> list[EventText]:
-        events: list[EventText] = [*await self._observer.events(), *self._changes]
+    async def _view(self, name: str, _: object) -> object:
+        return await getattr(self._observer, name)()
+
+    async def _entries(self, query: Mapping[str, str]) -> Json:
+        text, name = query.get("find", ""), query.get("map") or None
+        return await self._observer.entries(text, name, with_values=self._shows_values)
+
+    async def _events(self, _: object) -> list[Json]:
+        events = [*await self._observer.events(), *self._changes]
         return sorted(events, key=lambda event: -event["at"])
 
     async def _summary(self, _: object) -> dict[str, object]:
@@ -94,25 +109,20 @@ class Dashboard:
         }
         with suppress(CacheError, TimeoutError):  # Durable work needs no cluster.
             async with time_limit(JOINS_TIMEOUT):
-                view = await self._observer.view()
-            head.update(cluster=view["cluster"], seen_by=view["seen_by"], version=view["version"])
-            head["names"] = _names(view["members"])
-            if view["admit"] == "ask":
+                status = await self._observer.first_status()
+            head.update(cluster=status["application"], seen_by=status["readings"]["name"])
+            head.update(version=status["version"], names=_names(status["members"]))
+            if status["cluster"]["admit"] == "ask":
                 head.update(await self._joins())
         try:
             return {**head, "is_known": True, **await self._source().read("work", {})}
         except ConfigError as error:
-            problem: Problem = {
-                "level": "note",
-                "title": "No durable work",
-                "detail": str(error),
-                "todo": "",
-            }
+            problems = [problem("note", "No durable work", str(error), "")]
             return head | {
                 "is_known": False,
                 "now": time.time(),
                 "declared": 0,
-                "problems": [problem],
+                "problems": problems,
             }
 
     async def _joins(self) -> dict[str, object]:
@@ -144,25 +154,38 @@ class Dashboard:
             if not await self._review("approve" if action == "approve" else "reject", name):
                 raise ConfigError(f"{name} has no pending request")
             said = f"{name} may join." if action == "approve" else f"{name} was turned away."
+        elif action == "delete":
+            said = await self._delete_entry(body.get("map"), body.get("id"))
         else:
             said = await self._source().change(action, body)
         now, because = time.time(), f"Somebody at {body['by']} chose {action} on this dashboard."
-        title = said.removesuffix(".")
+        words = {"title": said.removesuffix("."), "because": because, "then": []}
         self._changes.append(
-            _Change(
-                id=f"c{now}",
-                at=now,
-                kind="changed",
-                level="note",
-                title=title,
-                because=because,
-                then=[],
-            )
+            {"id": f"c{now}", "at": now, "kind": "changed", "level": "note", **words}
         )
         return said
 
+    async def _delete_entry(self, name: object, encoded: object) -> str:
+        """Return a sentence that names no key, because it is logged."""
+        hosts = (await self._observer.picture()).hosts.values()
+        if not isinstance(name, str) or all(name not in one["readings"]["maps"] for one in hosts):
+            raise ConfigError(
+                f"there is no map {name!r}; send the `map` and the `id` from /api/entries"
+            )
+        if any(name in one["store"]["backed"] for one in hosts):
+            raise ConfigError(
+                f"map {name!r} writes to a database, which would lose the row; delete the key in the"
+                " application's code"
+            )
+        try:
+            key = decode_key(bytes.fromhex(str(encoded)))
+        except ValueError:
+            raise ConfigError("the `id` is no encoded key; take it from /api/entries") from None
+        was_present = await self._delete(name, key)
+        return f"An entry of {name} {'was deleted' if was_present else 'had already gone'}."
 
-def _names(members: list[ViewedMember]) -> dict[str, str]:
+
+def _names(members: list[ListedMember]) -> dict[str, str]:
     """Return the names of members by what the name of a worker begins with: an address, or a host."""
     hosts = Counter(one["host"] for one in members)
     by_host = {host: one["name"] for one in members if (host := one["host"]) and hosts[host] == 1}

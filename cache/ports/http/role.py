@@ -1,11 +1,12 @@
-"""The HTTP port of a host without `peers`: probes, metrics and the dashboard, all read from the store."""
+"""The HTTP port of a host without `peers`: probes, metrics and the dashboard, all read from its files."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NoReturn
 
 from cache.cluster.ids import Address
-from cache.cluster.monitoring.host_reports import observer_of
+from cache.cluster.monitoring.host_status import awaits_first_call, observer_of
+from cache.durable.visits import VisitedWork
 from cache.errors import CacheError, ConfigError
 from cache.ports.http.dashboard import Dashboard
 from cache.ports.http.server import HttpPort
@@ -24,9 +25,10 @@ async def open_port(host: Host) -> OpenPort:
         OSError: the address cannot be bound.
     """
     assert host.config.http_bind is not None
-    await host.backend.run(ReadSettings(AT))
-    observer = observer_of(host)
-    pages = Dashboard(host.app, observer, _review, lambda: None)
+    observer, work = observer_of(host), VisitedWork.on_host(host.config)
+    pages = Dashboard(
+        host.app, observer, _review, lambda: work, lambda name, key: host.maps.map(name).delete(key)
+    )
     port = HttpPort(
         token=host.config.http_token,
         why_unready=lambda: _why_unready(host),
@@ -34,16 +36,24 @@ async def open_port(host: Host) -> OpenPort:
         reads=pages.reads,
         changes=pages.changes,
     )
-    return OpenPort(await port.start(Address(host.config.http_bind)), port.close)
+
+    async def close() -> None:
+        try:
+            await port.close()
+        finally:
+            await work.close()
+
+    return OpenPort(await port.start(Address(host.config.http_bind)), close)
 
 
 def _why_unready(host: Host) -> str | None:
     try:
+        host.backend.marks()  # It enters the store, unless a call has done so.
         host.backend.store.run(ReadSettings(AT))
     except BusyError:
         return None  # Calls wait for that, and then succeed.
     except CacheError as error:
-        return str(error)
+        return None if awaits_first_call(host.backend.store, error) else str(error)
     return None
 
 

@@ -103,7 +103,7 @@ async def test_a_rolling_deploy_that_changes_replica_count_settles_after_each_st
         await cluster.remove_member(oldest)
         restarted = await cluster.add_member(replica_count=setting)
         await cluster.wait_for_convergence(3)
-        view = await restarted.inspect("view")
+        view = (await restarted.inspect("host"))["cluster"]
         steps.append((len(await cluster.copies("users", "ada")), view["wanted"], view["missing"]))
 
     assert [(count, count, 0) for count in (2, 2, 3, 3, 3, 1)] == steps

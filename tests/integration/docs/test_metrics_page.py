@@ -11,6 +11,7 @@ import pytest
 
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.monitoring.readings import (
+    BY_FUNCTION,
     BY_MAP,
     BY_TASK,
     COUNTERS,
@@ -25,7 +26,7 @@ PAGE: Final = ROOT / "docs" / "monitoring.md"
 PLAIN: Final = sorted(
     [*(describe(one, "counter") for one in COUNTERS), *(describe(one, "gauge") for one in GAUGES)]
 )
-ALL: Final = [*BY_MAP.values(), DURATIONS, *PLAIN]
+ALL: Final = [*BY_MAP.values(), *BY_FUNCTION.values(), DURATIONS, *PLAIN]
 TOTALS: Final = (
     *("member.events_dropped", "replication.evicted", "replication.expired"),
     *("repair.keys_sent", "router.retries"),
@@ -40,6 +41,7 @@ async def scraped() -> str:
     )
     async with Node(config) as node:
         await node.map("users").set("ada", 1)
+        await node.map("users").cached(key="price")(lambda: 1)()
         return await node.observer().metrics()
 
 

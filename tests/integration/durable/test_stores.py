@@ -206,9 +206,10 @@ async def test_the_dashboard_reads_and_retries(shop):
 
     work, [cause] = await board.read("work", {}), await board.read("failed", {})
 
-    assert (1, 2, []) == (work["failed"], work["waiting"], work["problems"])
+    assert (1, 2) == (work["failed"], work["waiting"])
+    assert ["No worker fits where."] == [one["title"] for one in work["problems"]]
     assert ("note", "ValueError: pay", True) == (cause["step"], cause["error"], cause["same_code"])
-    assert {"sleep", "worker"} == {row["kind"] for row in await board.read("waiting", {})}
+    assert {"sleep", "unfit"} == {row["kind"] for row in await board.read("waiting", {})}
     assert ["failed"] == [one["state"] for one in (await board.read("run", {"id": "a"}))["steps"]]
     assert "1 run begins again." == await board.change("retry", {"all": True, "until": work["now"]})
 

@@ -17,12 +17,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 import cache
-from cache.cli.dashboard_server import VisitedWork, metrics
+from cache.cli.dashboard_server import metrics
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.cluster.credentials import user_token
-from cache.cluster.monitoring.reports import Monitoring
+from cache.cluster.monitoring.member_status import Monitoring
 from cache.durable import App, TaskFailedError, Tick, progress, signal
 from cache.durable.board import Board
+from cache.durable.visits import VisitedWork
 from cache.errors import (
     ConfigError,
     NoQuorumError,
@@ -87,7 +88,7 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
         await page.submit("#find input", HOSTILE)
         await page.shows("#found", HOSTILE, "never expires")
         assert 0 == await page.evaluate("document.images.length")
-        await page.submit("#find input", "")
+        await page.photograph("found")
         await page.photograph("healthy")
 
         cluster.partition([0, 1], [2, 3])
@@ -103,7 +104,7 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
 
         await cluster.kill(3)
         await page.shows(WHO, "3 of 4 are here", f"{nodes[3].name} died")
-        await page.shows("#log li", f"{nodes[3].name} died", "every partition had 2 copies")
+        await page.shows("#log li", f"{nodes[3].name} died", "No partition was lost")
         await page.shows(RESTART, "Yes", "cache drain --at")
         await page.photograph("killed")
 
@@ -292,7 +293,7 @@ async def test_an_operator_finds_runs_and_retries_all_that_failed(tmp_path: Path
     @app.task(name=name, retries=0)
     async def statement(number: int) -> None:
         if broken:
-            raise RuntimeError("not sent") from OSError(f"{HOSTILE} {number % 70}")
+            raise RuntimeError("not sent") from type(f"Error{number % 70}", (OSError,), {})(HOSTILE)
 
     @app.task
     async def convert() -> None:
@@ -311,10 +312,8 @@ async def test_an_operator_finds_runs_and_retries_all_that_failed(tmp_path: Path
         await fail(statement, *range(84))
         book = await publish.options(key="book").submit()
         await page.open(address.replace("#", "runs.html#"))
-        await page.shows(
-            "#failed", "Retry all 84", f"OSError: {HOSTILE} 3", "Not grouped above: 20"
-        )
-        await page.shows("#run", "OSError", "in statement", "That led to")
+        await page.shows("#failed", "Retry all 84", f"Error3: {HOSTILE}", "Not grouped above: 20")
+        await page.shows("#run", HOSTILE, "in statement", "That led to")
 
         await page.click(f"#tasks [data-task={name}]")
         await page.shows("#found", "order-83", "order-64")
@@ -339,14 +338,22 @@ async def test_an_operator_finds_runs_and_retries_all_that_failed(tmp_path: Path
         await page.shows("#said", "84 runs begin again")
 
 
+@asynccontextmanager
+async def aclosing_work(app: App) -> AsyncIterator[VisitedWork]:
+    work = VisitedWork(app)
+    try:
+        yield work
+    finally:
+        await work.close()
+
+
 async def test_no_run_counts_as_running_while_no_worker_lives(tmp_path: Path) -> None:
     """The runs of a killed worker are still stored as running. `/metrics` shows the row of their task."""
     url = f"cluster://siblings/d3shop?directory={tmp_path}&data_dir={tmp_path}"
     worker = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING_WORKER, url)
     assert 9 == await worker.wait()
 
-    async with AsyncExitStack() as stack:
-        work = VisitedWork(App(url), stack)
+    async with aclosing_work(App(url)) as work:
         summary, [task] = await work.read("work", {}), await work.read("tasks", {})
 
     assert ["No worker is running."] == [one["title"] for one in summary["problems"]]
@@ -357,8 +364,7 @@ async def test_the_command_serves_the_readings_of_tasks_without_a_cluster(tmp_pa
     app = App(f"cluster://siblings/shop?data_dir={tmp_path}&directory={tmp_path}")
     order = declare(app, [True])
     nobody = Mock(metrics=AsyncMock(side_effect=UnavailableError))
-    async with AsyncExitStack() as stack:
-        work = VisitedWork(app, stack)
+    async with aclosing_work(app) as work:
         with pytest.raises(UnavailableError):  # No worker has created the store.
             await metrics(nobody, work)
         async with app:
@@ -466,12 +472,13 @@ async def test_a_change_needs_the_token_its_own_origin_and_json() -> None:
 
 
 async def test_an_odd_request_to_join_does_not_break_the_page_on_work() -> None:
-    observer = AsyncMock(endpoints=dict)
-    observer.view.return_value = dict.fromkeys(("cluster", "seen_by", "version", "admit"), "ask")
-    observer.view.return_value["members"] = []
-    pages = Dashboard("shop", observer, AsyncMock(return_value=[{"name": b"odd"}]), lambda: None)
+    async with Node(config_with(admit="ask", secret="a long secret")) as node:
+        review = AsyncMock(return_value=[{"name": b"odd"}])
+        pages = Dashboard("shop", node.observer(), review, lambda: None, AsyncMock())
 
-    assert [] == json.loads(json.dumps(await pages.reads["work"]({})))["joins"]
+        work = json.loads(json.dumps(await pages.reads["work"]({})))
+
+    assert ([], True) == (work["joins"], "invalid report" in work["joins_error"])
 
 
 @needs_chromium
@@ -479,8 +486,8 @@ async def test_the_page_says_that_it_cannot_list_the_requests_to_join(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Ports, "_review", AsyncMock(side_effect=NoQuorumError("no majority")))
-    view = Monitoring._view
-    monkeypatch.setattr(Monitoring, "_view", lambda self: {**view(self), "admit": "ask"})
+    cluster = Monitoring._cluster
+    monkeypatch.setattr(Monitoring, "_cluster", lambda *given: {**cluster(*given), "admit": "ask"})
     async with Node(config_with(http_bind="127.0.0.1:0")) as node, browser() as page:
         await page.open(f"http://{node.http_address}/runs.html#token={user_token()}")
 

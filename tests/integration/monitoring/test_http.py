@@ -23,6 +23,7 @@ from cache.cluster.ids import Address, parse_address
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.replication.feed import BackupFeed
 from cache.errors import ConfigError, NoQuorumError
+from cache.ports.http.dashboard import VIEWS
 from cache.ports.http.server import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpPort
 from tests.support.http_client import fetch, free_address
 from tests.support.waiting import eventually
@@ -224,7 +225,7 @@ async def test_every_endpoint_answers_with_json_and_bad_input_with_a_reason() ->
     async with node_with() as node:
         await node.map("users").set("ada", "a private value")
         get = partial(fetch, node.http_address, Authorization=f"Bearer {user_token()}")
-        for name in node.observer().endpoints():
+        for name in (*VIEWS, "events", "explain", "entries"):
             answer = await get(f"/api/{name}?map=users&key=ada")
             assert json.loads(answer.text) is not None
             assert "private" not in answer.text

@@ -8,21 +8,20 @@ import logging
 import math
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import partial
 from itertools import permutations
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from cache.cluster import ConsistentConfig, LimitsConfig
 from cache.cluster.ids import Address
-from cache.cluster.monitoring import history, views
-from cache.cluster.monitoring.chronicle import Chronicle
+from cache.cluster.monitoring.events import EVENTS_MAX, EventMemory
 from cache.cluster.monitoring.observer import Observer
-from cache.cluster.monitoring.report_types import STEP, STEPS
+from cache.cluster.monitoring.status import RECENT, STEP, STEPS
 from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
+from cache.ports.http.dashboard import Dashboard
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.values.codec import encode_key
 from tests.support.inside import keys_of, node_of, run_on
@@ -249,7 +248,7 @@ async def test_concurrent_readers_share_a_round_that_fails() -> None:
 
     errors = await asyncio.gather(observer.overview(), observer.maps(), return_exceptions=True)
 
-    assert (["view"], {UnavailableError}) == (asked, set(map(type, errors)))
+    assert (["host"], {UnavailableError}) == (asked, set(map(type, errors)))
 
 
 def spoiled(report: Any) -> Iterator[Any]:
@@ -274,8 +273,7 @@ def replaying(reports: dict[str, Any]) -> Observer:
 async def test_no_odd_report_breaks_an_answer() -> None:
     """Each endpoint still returns valid JSON, or raises the error that becomes status 503."""
     readers = {
-        **dict.fromkeys(("view", "sample", "history"), ("overview", "maps", "groups", "keys")),
-        "trends": ("maps", "traffic"),
+        "host": ("overview", "events", "maps", "functions", "groups", "keys", "traffic"),
         "table": ("partitions",),
         "explain": ("explain",),
     }
@@ -294,7 +292,7 @@ async def test_no_odd_report_breaks_an_answer() -> None:
         await cluster.wait_for_convergence()
         await cluster.member(0).map("m").get_many(range(40))
         await cluster.sleep(1)
-        for topic in (*readers, "metrics"):
+        for topic in readers:
             what = f"explain:m:{encode_key('k').hex()}" if topic == "explain" else topic
             reports[topic] = await run_on(cluster, 0, partial(node_of(cluster, 0).inspect, what))
 
@@ -305,12 +303,13 @@ async def test_no_odd_report_breaks_an_answer() -> None:
 
     for topic, names in readers.items():
         for odd in spoiled(reports[topic]):
-            endpoints = replaying(reports | {topic: odd}).endpoints()
+            observer = replaying(reports | {topic: odd})
+            endpoints = Dashboard("shop", observer, AsyncMock(), lambda: None, AsyncMock()).reads
             for name in names:
                 with suppress(CacheError):
                     json.dumps(await endpoints[name]({"map": "m", "key": "k"}), allow_nan=False)
-    for odd in spoiled(reports["metrics"]):
-        await replaying(reports | {"metrics": odd}).metrics()
+            with suppress(CacheError):
+                await observer.metrics()
 
 
 @pytest.mark.parametrize("answer", [[{"older": 1}], RemoteProtocolError("cannot inspect")])
@@ -375,11 +374,13 @@ async def test_a_member_is_not_asked_in_place_of_a_seed_that_fell_silent(
     observer = Observer(ask, lambda: [first])
     await observer.picture()
     del nodes[first]
-    await observer.view()
+    await cluster.sleep(1)
+    asked.clear()
+    observer._picture.outdate()
 
-    await observer.traffic()
+    picture = await observer.picture()
 
-    assert 1 == asked.count((second, "trends"))
+    assert (1, [second]) == (asked.count((second, "host")), list(picture.addresses.values()))
 
 
 @cluster_test("simulated", size=2, partition_count=16, replica_count=1)
@@ -402,7 +403,7 @@ async def test_a_new_seed_does_not_explain_a_key_in_the_name_of_the_old_one(
     observer = Observer(ask, lambda: [first])
     await observer.picture()
     del nodes[first]
-    await observer.view()
+    await observer.first_status()
 
     with pytest.raises(UnavailableError):
         await observer.explain("m", key)
@@ -423,7 +424,9 @@ def test_a_death_is_a_warning_with_its_cause_and_consequences(
         assert (f"{name} died", True) == (event["title"], event["owned"] > 0)
         assert "No partition was lost" in event["then"]
         assert any("cluster.member_died" in one and "refused" in one for one in warnings(caplog))
-        assert any("every partition had 2 copies" in one for one in warnings(caplog))
+        assert any(
+            "cluster.repaired" in one and "No partition was lost" in one for one in warnings(caplog)
+        )
         await cluster.restart(2)
         await cluster.wait_for_convergence()
         assert [] == (await look(cluster, "overview"))["problems"]
@@ -545,7 +548,7 @@ async def test_a_group_whose_voters_all_died_is_not_taken_for_unused(cluster: Te
 
     for index in range(3):
         await cluster.kill(index)
-    await cluster.sleep(views.RECENT + 60)
+    await cluster.sleep(RECENT + 60)
 
     overview = await look(cluster, "overview", at=3)
     assert ["Too few members to serve.", "No consistent locks can be acquired."] == [
@@ -618,14 +621,14 @@ async def test_members_without_data_do_not_push_a_death_out_of_the_events(
 ) -> None:
     await cluster.kill(2)
     await cluster.sleep(30)
-    for index in range(3, 3 + history.EVENTS_MAX // 2 + 1):
+    for index in range(3, 3 + EVENTS_MAX // 2 + 1):
         await cluster.add_member(data=False)
         await cluster.remove_member(index)
     await cluster.sleep(2)
 
     kinds = [event["kind"] for event in await look(cluster, "events")]
 
-    assert (history.EVENTS_MAX, "left", True) == (len(kinds), kinds[0], "died" in kinds)
+    assert (EVENTS_MAX, "left", True) == (len(kinds), kinds[0], "died" in kinds)
 
 
 @cluster_test("simulated", partition_count=16, limits=LimitsConfig(memory_bytes_max=150_000))
@@ -714,7 +717,7 @@ def test_no_repair_is_promised_while_no_member_holds_data(stop: str) -> None:
         for address in gone if stop == "kill" else ():
             await cluster.member(2).run(lambda node, address=address: node.forget(address))
 
-        for seconds in (30, views.RECENT):
+        for seconds in (30, RECENT):
             await cluster.sleep(seconds)
             overview = await look(cluster, "overview", at=2)
             levels = {one["title"]: one["level"] for one in overview["problems"]}
@@ -724,7 +727,7 @@ def test_no_repair_is_promised_while_no_member_holds_data(stop: str) -> None:
 
         events = await look(cluster, "events", at=2)
         last = next(one for one in events if one["kind"] in ("died", "left"))
-        assert ["Nobody takes over until a member with data starts"] == last["then"]
+        assert (None, []) == (last["ended_at"], last["then"])
 
         await cluster.add_member()
         await cluster.sleep(30)
@@ -775,11 +778,52 @@ async def test_a_key_that_its_owner_reads_is_hot(cluster: TestCluster) -> None:
     assert pytest.approx(0.75) == (await look(cluster, "overview"))["hits"]
 
 
+@pytest.mark.parametrize("key_count", [2, 31, 100, 127])
+@pytest.mark.parametrize("rounds", [1, 60])
+def test_keys_that_are_read_evenly_are_not_hot(key_count: int, rounds: int) -> None:
+    async def scenario(cluster: TestCluster) -> None:
+        await look(cluster, "keys")
+        await cluster.member(0).map("users").set_many(dict.fromkeys(range(key_count), 1))
+        for users in (cluster.member(0).map("users"), (await cluster.client()).map("users")):
+            for _ in range(rounds):
+                await users.get_many(range(key_count))
+        await cluster.sleep(1)
+
+        assert (await look(cluster, "maps"))[0]["reads"]
+        assert [] == (await look(cluster, "keys"))["hot"]
+
+    run_cluster(scenario, size=1, partition_count=4)
+
+
+@cluster_test("simulated", partition_count=16)
+async def test_a_search_finds_each_key_once_in_any_map_and_on_any_member(
+    cluster: TestCluster,
+) -> None:
+    users, carts = map(cluster.member(0).map, ("users", "carts"))
+    await users.set_many({f"user:{number}": "private" for number in range(400)})
+    await carts.set("cart:User:7", b"x" * 100_000, ttl=60, tags=["eu"])
+    await carts.set(7, 1)
+
+    with patch("cache.cluster.monitoring.entries.KEYS_PER_REQUEST", 50):
+        some, all_keys = [await look(cluster, "entries", text) for text in ("USER:7", "")]
+        in_map = await look(cluster, "entries", "7", "carts")
+
+    keys = ["user:7", *(f"user:7{number}" for number in range(10)), "cart:User:7"]
+    assert (keys, True) == ([one["key"] for one in some["entries"]], some["is_complete"])
+    cart = some["entries"][-1]
+    assert (["eu"], 100_001, 60) == (cart["tags"], cart["bytes"], round(cart["ttl"]))
+    assert (20, False) == (len(all_keys["entries"]), all_keys["is_complete"])
+    assert ["7", "cart:User:7"] == [one["key"] for one in in_map["entries"]]
+    assert "private" not in str(some)
+
+
 @cluster_test("simulated", size=1, partition_count=4)
 async def test_a_loss_is_taken_back_if_the_earlier_partitions_return(cluster: TestCluster) -> None:
     """The member that answered in between had begun alone, and has now met the others."""
     await cluster.member(0).map("users").set("ada", 1)
-    old, chronicle = await look(cluster, "picture"), Chronicle()
-    alone = replace(old, view={**old.view, "births": [1]}, samples={}, witness="another")
+    old, memory = (await look(cluster, "picture")).seed, EventMemory()
+    alone = {**old, "id": "another", "cluster": {**old["cluster"], "births": [1]}}
 
-    assert [0, 1, 0] == [len(chronicle.follow(one).losses) for one in (old, alone, old)]
+    seen = [memory.follow(*one) for one in ((old, 1), (alone, 0), (old, 1))]
+
+    assert [0, 1, 0] == [sum(one["kind"] == "emptied" for one in events) for events in seen]

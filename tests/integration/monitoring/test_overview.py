@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cache.cluster import LimitsConfig, MapStore, StoreConfig
-from cache.cluster.monitoring import views
+from cache.cluster.monitoring.overview import overview as overview_of
 from cache.errors import CacheError, OverloadedError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.values.keys import Key
@@ -152,9 +152,9 @@ async def test_full_memory_is_a_problem(cluster: TestCluster) -> None:
 async def test_a_stop_that_breaks_a_quorum_is_not_called_harmless(cluster: TestCluster) -> None:
     await cluster.sleep(2)
     picture = await run_on(cluster, 0, lambda: node_of(cluster, 0).observer().picture())
-    picture.view["members"][1]["leaving"] = True
+    picture.seed["members"][1]["leaving"] = True
 
-    (problem,) = views.overview(picture)["problems"]
+    (problem,) = overview_of(picture)["problems"]
 
     assert ("Stopping m1.", "Start a replacement.") == (problem["title"], problem["todo"])
 

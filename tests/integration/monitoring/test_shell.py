@@ -68,7 +68,7 @@ async def test_the_member_of_an_application_is_found_by_its_name_and_has_its_cou
                 for _ in range(500):
                     await shop.get("tea")
                 return [encode_key("tea")] == [
-                    one[1] for one in shop.node.inspect("sample")["hot"][:1]
+                    one[1] for one in shop.node.inspect("host")["recent"]["hot"][:1]
                 ]
 
             await eventually(is_hot, within=30, what="the worker's hot key")

@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from cache.cluster.monitoring.shared_read import SharedRead
-from cache.durable import App, AppConfig, Tick, Workers, gather, signal, sleep, summaries
+from cache.durable import App, AppConfig, Tick, Workers, first, gather, signal, sleep, summaries
 from cache.durable.board import AGE_MAX, Board
+from cache.durable.problems import OVERDUE
 from cache.errors import ConfigError, NoQuorumError
 from tests.unit.durable.worlds import deploy, simulate, wait
 
@@ -18,6 +19,10 @@ def app():
 
 async def read(app, name, **query):
     return await Board(app._session).read(name, query)
+
+
+async def titles(app):
+    return [one["title"] for one in (await read(app, "work"))["problems"]]
 
 
 def failing(app, errors):
@@ -65,7 +70,7 @@ def test_runs_are_found_by_task_id_or_key_in_pages(app):
 def test_all_failed_runs_are_counted_and_retried_beyond_those_shown(app, monkeypatch):
     monkeypatch.setattr(summaries, "FAULTS_AT_ONCE", 20)
     monkeypatch.setattr(summaries, "FAULTS_MAX", 60)
-    fail = failing(app, errors := [ValueError(f"code {n % 70}") for n in range(84)])
+    fail = failing(app, errors := [type(f"E{n % 70}", (OSError,), {})() for n in range(84)])
 
     async def scenario():
         await fail()
@@ -81,16 +86,25 @@ def test_all_failed_runs_are_counted_and_retried_beyond_those_shown(app, monkeyp
     simulate(app, scenario)
 
 
-def test_only_equal_errors_share_a_cause_and_its_retry(app):
-    texts = ["HTTP 401"] * 4 + ["HTTP 503", *map(repr, (object(), other := object()))]
-    fail = failing(app, [OSError(text) for text in texts])
+def test_one_kind_of_error_from_one_line_is_one_cause_with_one_retry(app):
+    mails = [OSError(f"no mailbox for {name}@example.org") for name in ("a", "b", "c", "d")]
+    fail = failing(app, [*mails, KeyError("x")])
+
+    @app.task(retries=0)
+    async def two_lines(is_first: bool) -> None:
+        if is_first:
+            raise OSError("down")
+        raise OSError("down")
 
     async def scenario():
         await fail()
+        await two_lines.submit(True), await two_lines.submit(False), await wait(1)
         board = Board(app._session)
         causes = await board.read("failed", {})
-        assert [(4, "OSError: HTTP 401"), (2, f"OSError: {other}"), (1, "OSError: HTTP 503")] == [
-            (one["count"], one["error"]) for one in causes
+        assert [4, 1, 1, 1] == [one["count"] for one in causes]
+        assert [f"OSError: {one}" for one in mails[:0:-1]] == [
+            causes[0]["error"],
+            *causes[0]["other_errors"],
         ]
         body = {"causes": [causes[0]["id"]], "until": causes[0]["last"]}
         await wait(1)
@@ -136,7 +150,7 @@ def test_the_real_cause_is_shown_with_its_traceback(app, wrapping, is_step):
 
 
 def test_a_cut_message_is_marked(app):
-    fail = failing(app, [ValueError("x" * 1000), ValueError("y" * 5000)])
+    fail = failing(app, [ValueError("x" * 1000), OSError("y" * 5000)])
 
     async def scenario():
         await fail()
@@ -187,7 +201,7 @@ def test_waiting_runs_are_grouped_by_the_reason_that_their_timeline_gives(app, m
         await wait(1)
         rows = await read(app, "waiting")
 
-        assert [("worker", 5, None), ("sleep", 3, None), ("signal", 1, "go")] == [
+        assert [("unfit", 5, None), ("sleep", 3, None), ("signal", 1, "go")] == [
             (row["kind"], row["count"], row["signal"]) for row in rows
         ]
         assert 11 == (await read(app, "work"))["waiting"]
@@ -217,16 +231,167 @@ def test_only_runs_that_cannot_go_on_need_a_look(app):
         await deploy(app, new)
         await wait(20)
         rows, run = await read(new, "waiting"), await read(new, "run", id="a")
-        assert [] == (await read(new, "work"))["problems"]
-        await wait(summaries.OVERDUE)
-        [problem] = (await read(new, "work"))["problems"]
+        await wait(OVERDUE)
+        problems = await titles(new)
         await new.close()
 
         assert {("changed", "look", 1), ("code", "look", 1)} == {
             (row["kind"], row["level"], row["count"]) for row in rows
         }
         assert "signal go" in run["steps"][-1]["why"]
-        assert "No worker starts the due runs." == problem["title"]
+        assert ["No worker knows gone.", "The code of order has changed."] == problems
+
+    simulate(app, scenario)
+
+
+def test_a_search_ignores_case_and_takes_a_part(app):
+    mail = app.task(lambda: None, name="send_Mail")
+    other = app.task(lambda: None, name="other")
+
+    async def scenario():
+        await mail.options(key="m").submit()
+        for key in ("Order-Über-7", "50%_off", "5000"):
+            await other.options(key=key).submit()
+
+        for text, ids in {"MAIL": ["m"], "r-üBER": ["Order-Über-7"], "0%_": ["50%_off"]}.items():
+            assert ids == [one["id"] for one in (await read(app, "runs", find=text))["runs"]]
+        assert [] == (await read(app, "runs", find="über", state="failed"))["runs"]
+
+    simulate(app, scenario)
+
+
+def test_a_task_that_always_fails_is_a_problem_until_it_succeeds_and_is_then_past(app):
+    fail = failing(app, errors := [OSError("down")] * 3)
+    healthy = app.task(lambda: None, name="healthy")
+
+    async def scenario():
+        await healthy.submit()
+        await fail()
+        assert ["Every run of fetch fails."] == await titles(app)
+        await wait(120)
+        assert ["Every run of fetch fails."] == await titles(app)
+        assert [False] == [one["is_past"] for one in await read(app, "failed")]
+
+        errors.clear()
+        await app.run("f0").retry()
+        await wait(1)
+
+        assert [] == await titles(app)
+        assert [True] == [one["is_past"] for one in await read(app, "failed")]
+
+    simulate(app, scenario)
+
+
+def test_runs_that_wait_for_their_next_try_are_not_as_planned(app):
+    @app.task(retries=5, backoff=600)
+    async def fetch() -> None:
+        raise OSError("down")
+
+    async def scenario():
+        await fetch.submit()
+        await wait(1)
+
+        assert ["Every run of fetch fails."] == await titles(app)
+        assert ["wait"] == [row["level"] for row in await read(app, "waiting")]
+
+    simulate(app, scenario)
+
+
+def test_a_schedule_whose_ticks_fail_is_a_problem(app):
+    @app.cron("* * * * *", retries=0)
+    async def report(tick: Tick) -> None:
+        raise OSError("down")
+
+    async def scenario():
+        await wait(8 * 60 + 1)
+        [problem] = (await read(app, "work"))["problems"]
+
+        assert "The schedule report fails." == problem["title"]
+        assert "Its last 8 ticks have failed." == problem["detail"]
+
+    simulate(app, scenario)
+
+
+def test_the_run_of_a_step_names_the_workflow_that_can_be_retried(app):
+    @app.task(retries=0, queue="bank", concurrency=1)
+    async def charge() -> None:
+        raise OSError("down")
+
+    @app.task(retries=0, queue="shop", concurrency=1)
+    async def pay() -> None:
+        await gather(charge())
+
+    @app.task(retries=0)
+    async def order() -> None:
+        await pay()
+
+    async def scenario():
+        await order.options(key="2027/1").submit()
+        await wait(1)
+        causes = {one["task"]: one for one in await read(app, "failed")}
+
+        workflows = {task: one["workflow"] for task, one in causes.items()}
+        assert {"order": None, "pay": "2027/1", "charge": "2027/1"} == workflows
+        assert "2027/1" == (await read(app, "run", id=causes["charge"]["runs"][0]))["workflow"]
+
+    simulate(app, scenario)
+
+
+@pytest.mark.parametrize("wrong", ["yes", None, 1, [True]])
+def test_a_signal_of_the_wrong_type_is_refused_and_the_run_goes_on_waiting(app, wrong):
+    @app.task(retries=0)
+    async def order() -> bool:
+        return await signal("approved", bool)
+
+    async def scenario():
+        run, board = await order.submit(), Board(app._session)
+        await wait(1)
+        body = {"run": run.id, "signal": "approved"}
+        assert "bool" == (await read(app, "run", id=run.id))["steps"][0]["expects"]
+
+        with pytest.raises(ConfigError, match="takes bool, and the run still waits"):
+            await board.change("send", body | {"value": wrong})
+
+        assert f"{run.id} has the signal." == await board.change("send", body | {"value": True})
+        assert True is await run.result()
+
+    simulate(app, scenario)
+
+
+def test_a_wrong_signal_that_no_worker_has_checked_wins_no_race(app):
+    async def order() -> int:
+        return (await first(signal("approved", bool), sleep(100)))[0]
+
+    new, caller = App("local://"), app.task(order)
+    new.task(order)
+
+    async def scenario():
+        run = await caller.submit()
+        await wait(1)
+        await app._worker.close()
+        body = {"run": run.id, "signal": "approved", "value": "yes"}
+        assert "is stored" in await Board(app._session).change("send", body)
+
+        await deploy(app, new)
+
+        assert 1 == await new.run(run.id).result(timeout=200)
+        await new.close()
+
+    simulate(app, scenario)
+
+
+def test_arguments_and_results_are_shown_only_on_request(app):
+    @app.task
+    async def greet(name: str) -> str:
+        return name.upper()
+
+    async def scenario():
+        await (await greet.options(key="a").submit("private")).result()
+        answers = [await read(app, name, id="a") for name in ("run", "runs", "work", "tasks")]
+        shown = await Board(app._session, shows_values=True).read("run", {"id": "a"})
+
+        assert "private" not in str(answers).lower()
+        assert {"name": "'private'", "→": "'PRIVATE'"} == shown["values"]
 
     simulate(app, scenario)
 

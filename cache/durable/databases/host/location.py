@@ -30,6 +30,7 @@ from cache.runtime.system.files import make_link, read_at, read_link, sync_folde
 from cache.runtime.system.locks import lock_file
 from cache.runtime.system.users import user_id
 from cache.runtime.threads import in_thread
+from cache.store.folder import Place
 from cache.store.private import (
     make_meeting_folder,
     make_private_folder,
@@ -37,6 +38,7 @@ from cache.store.private import (
     require_restored,
     state_folder,
 )
+from cache.store.roster import Roster
 from cache.upgrades.jobs.host import take_over
 from cache.upgrades.jobs.records import OnDamage, raise_damage
 
@@ -59,6 +61,8 @@ class OnHost(Location):
     """Whether the folder is a `data_dir` that comes from neither `HOME` nor the working directory."""
     is_stand_in: bool = False
     is_target: bool = False
+    follows_record: bool = False
+    """Whether the folder is the one that the application's processes have recorded, if they have."""
     _found: dict[int, tuple[Path, Path]] = field(default_factory=dict, init=False)
     """By user, because a server may change its user after it has loaded the application."""
 
@@ -145,6 +149,9 @@ class OnHost(Location):
             )
 
     def _open(self, is_worker: bool, may_create: bool) -> Database:
+        if self.follows_record:
+            with suppress(OSError), self.record.open("rb", buffering=0) as file:
+                self._found[user_id()] = _named_by(file) or self.folder, self.record
         if not may_create:
             self._require_folder()
         machine.allow_descriptors()
@@ -164,6 +171,12 @@ class OnHost(Location):
                 if has_log:
                     raise damaged(self.folder, "only its write-ahead log is left")
                 create_file(self.folder)
+            if is_worker:
+                place = Place.of(
+                    self.siblings.app, self.siblings.directory, self.config.data_dir, None
+                )
+                (roster := Roster.at(place)).enter(resources)
+                resources.callback(roster.leave, resources)
             return HostDatabase(self.folder, SystemClock(), resources)
         except BaseException as error:
             resources.close()

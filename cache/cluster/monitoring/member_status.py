@@ -1,4 +1,4 @@
-"""The reports of one member from which `Observer` describes the cluster. `Node.inspect` serves them."""
+"""`Monitoring`: builds the `HostStatus` of a member, and counts what its engine does."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 
 from xxhash import xxh3_64_hexdigest
 
@@ -18,30 +17,31 @@ from cache.cluster.ids import MemberId, member_name
 from cache.cluster.inspection import UNFINISHED, Inspection
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.census import Census, MapCensus, take_census
-from cache.cluster.monitoring.figures import Figures
+from cache.cluster.monitoring.entries import EntryFinder, KeyPlace
 from cache.cluster.monitoring.history import EventHistory
 from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.readings import COUNTERS
-from cache.cluster.monitoring.report_types import (
-    STEP,
-    KeyReport,
-    MetricsReport,
-    SampleReport,
-    ViewReport,
-)
+from cache.cluster.monitoring.status import STEP, ClusterStatus, HostStatus, Readings
 from cache.cluster.monitoring.stopwatch import Stopwatch
+from cache.cluster.monitoring.store_status import (
+    function_counts,
+    map_counts,
+    store_readings,
+    store_status,
+    workers_of,
+)
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table, version_of
 from cache.cluster.replication.service import Replication
 from cache.errors import CacheError, UnavailableError
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
-from cache.store.counts import Calls
+from cache.store.addresses import partition_of
 from cache.store.policies import HIDDEN
 
 
 class Monitoring:
-    """Adds the reports for monitoring to those of `Inspection`, and the engine's readings to the metrics."""
+    """Adds the status to the reports of `Inspection`, and the engine's readings to the metrics."""
 
     def __init__(
         self,
@@ -64,11 +64,14 @@ class Monitoring:
         self._backend = backend
         self._inspection = inspection
         clock, meter, replicas = environment.clock, Meter(), replication.replicas
-        self._figures = Figures(backend.config, replicas.store, replicas.run, self._census, meter)
+        self._store, self._meter = replicas.store, meter
+        self._finder = EntryFinder(
+            member_name(placement.member), replicas.store, replicas.run, self._place_of
+        )
         self._has_workers = replication.replicas.member_store.has_workers
         self._history = EventHistory(membership, placement, replication.healer, clock)
         self.stopwatch = Stopwatch(meter, self._look, server, clock, scope)
-        self._calls: dict[str, Calls] = {}
+        self._own = Census()
         """The calls of this process. Workers add theirs to the store."""
         self._counts = Counter[str]()
         self._lagging: set[MemberId] = set()
@@ -81,15 +84,13 @@ class Monitoring:
     def report(self, what: str) -> object:
         """Return the report that `what` names; see `Node.inspect`."""
         topic, _, rest = what.partition(":")
-        if topic in ("sample", "trends", "metrics"):
+        if topic in ("host", "metrics"):
             self.stopwatch.start()
         reports: dict[str, Callable[[], object]] = {
-            "view": self._view,
-            "sample": self._sample,
-            "trends": lambda: list(self._figures.meter.trends),
-            "history": self._history.events,
+            "host": self._status,
             "metrics": self.readings,
-            "explain": lambda: self._explain(rest),
+            "explain": lambda: self._finder.explain(rest),
+            "entries": lambda: self._finder.search(rest, list(self._census().maps)),
         }
         return reports[topic]() if topic in reports else self._inspection.report(what)
 
@@ -118,29 +119,28 @@ class Monitoring:
             self._take_calls()
 
     def _take_calls(self) -> None:
-        self._figures.meter.add_samples(self._backend.tally.sample.take())
-        for name, calls in self._backend.tally.take().items():
-            if HIDDEN not in name:
-                self._calls[name] = calls.plus(self._calls.get(name, Calls()))
+        self._meter.add_samples(self._backend.tally.sample.take())
+        calls, functions = self._backend.tally.take()
+        maps = {name: MapCensus(calls=one) for name, one in calls.items() if HIDDEN not in name}
+        self._own = self._own.plus(Census(maps, functions))
 
     def _census(self) -> Census:
         self._take_calls()
         run = self._replication.replicas.run
-        census = take_census(run, run)
-        maps = dict(census.maps)
-        for name, calls in self._calls.items():
-            maps[name] = MapCensus(calls=calls).plus(maps.get(name, MapCensus()))
-        return replace(census, maps=maps)
+        return take_census(run, run).plus(self._own)
 
     def _look(self) -> None:
         with suppress(CacheError):  # A stopped worker is in the way.
-            self._figures.look(self._census())
+            census = self._census()
+            self._meter.look(self._store.now(), map_counts(self._store, census), census.samples)
 
     def _readings(self) -> dict[str, float]:
         table, replication = self._placement.table, self._replication
+        of_store = store_readings(self._store, self._census())
         return {
             **self._counts,
-            **self._figures.readings(self._census()),
+            **of_store,
+            "host.processes": of_store["host.processes"] + 1,
             "partitions.serving": int(not self._inspection.refusal()),
             "partitions.under_replicated": table.under_replicated(),
             "repair.keys_sent": replication.replicas.copied,
@@ -149,45 +149,59 @@ class Monitoring:
             "router.retries": self._backend.retries,
         }
 
-    def readings(self) -> MetricsReport:
+    def readings(self, census: Census | None = None) -> Readings:
         """Return all counters and gauges. This does not start the stopwatch."""
         gauges = {name: float(one) for name, one in self._metrics.snapshot().items()}
         # Some counters are created by their first event, which `increase` would miss without a 0 before it.
         counters = {name: gauges.pop(name, 0.0) for name in COUNTERS}
+        census = census or self._census()
         return {
             "name": member_name(self._placement.member),
             "counters": counters,
             "gauges": gauges,
-            "maps": self._figures.maps(self._census()),
-            "durations": self._figures.meter.durations(),
+            "maps": map_counts(self._store, census),
+            "functions": function_counts(census),
+            "durations": self._meter.durations(),
         }
 
-    # -- reports -------------------------------------------------------------------------------
+    # -- the status ----------------------------------------------------------------------------
 
-    def _view(self) -> ViewReport:
-        config, table, me = self._backend.config, self._placement.table, self._placement.member
-        live = {one.id: one for one in self._membership.members()}
-        if me not in live:
+    def _status(self) -> HostStatus:
+        me, members, store = self._placement.member, self._inspection.members(), self._store
+        if all(one["id"] != me for one in members):
             raise UnavailableError("the member has left the cluster")
+        census, brief, config = (
+            self._census(),
+            self._inspection.report("status"),
+            self._backend.config,
+        )
+        readings = self.readings(census)
+        return {
+            "id": me,
+            "now": self._environment.clock.wall(),
+            "application": config.cluster_name,
+            "version": sys.modules["cache"].__version__,  # An import would form a circle.
+            "pid": self._environment.pid(),
+            "uptime": brief["uptime"],
+            "readings": readings,
+            "recent": self._meter.look(store.now(), readings["maps"], census.samples),
+            "store": store_status(store, census, config),
+            "workers": workers_of(store) if self._has_workers else None,
+            "members": members,
+            "cluster": self._cluster({name: brief[name] for name in UNFINISHED if brief[name]}),
+            "groups": self._inspection.report("consensus"),
+            "events": self._history.events(),
+        }
+
+    def _cluster(self, unfinished: dict[str, int]) -> ClusterStatus:
+        config, table = self._backend.config, self._placement.table
+        live = {one.id: one for one in self._membership.members()}
         staying = sum(one.holds_data and not one.leaving for one in live.values())
         possible = max(1, min(table.replica_count, staying))
         held = [sum(holder in live for holder in row.replicas) for row in table.assignments]
         return {
-            "now": self._environment.clock.wall(),
-            "cluster": config.cluster_name,
-            "seen_by": member_name(me),
-            "version": sys.modules["cache"].__version__,  # An import would form a circle.
-            "members": [
-                {
-                    **one,
-                    "holds_data": live[MemberId(one["id"])].holds_data,
-                    "is_self": one["id"] == me,
-                }
-                for one in self._inspection.members()
-            ],
-            "births": sorted(
-                {row.creation_epoch for row in table.assignments if row.creation_epoch}
-            ),
+            "is_one_host": False,
+            "births": sorted({row.creation_epoch for row in table.assignments} - {0}),
             "admit": config.admit,
             "refusal": self._inspection.refusal(),
             "absent_voters": [one.addresses[0] for one in table.voters if not one.member],
@@ -202,28 +216,15 @@ class Monitoring:
             "possible": possible,
             "missing": sum(max(0, possible - count) for count in held),
             "unheld": held.count(0),
-        }
-
-    def _sample(self) -> SampleReport:
-        status = self._inspection.report("status")
-        return {
-            **self._figures.sample(),
-            "name": status["name"],
-            "pid": self._environment.pid(),
-            "has_workers": self._has_workers,
-            "uptime": status["uptime"],
-            "unfinished": {name: status[name] for name in UNFINISHED if status[name]},
+            "unfinished": unfinished,
             "dropped": self._history.dropped(),
-            "groups": self._inspection.report("consensus"),
         }
 
-    def _explain(self, place: str) -> KeyReport:
-        """Describe the key in "<map>:<hex key>" by this member's table and replica."""
-        partition = self._inspection.report(f"copies:{place}")["partition"]
-        (name, _, key), table = place.rpartition(":"), self._placement.table
+    def _place_of(self, name: str, key: bytes) -> KeyPlace:
+        table = self._placement.table
+        partition = partition_of(self._store.layout.locate(name, key)[2], len(table.assignments))
         row = table.assignments[partition]
         return {
-            **self._figures.entry(name, bytes.fromhex(key)),
             "partition": partition,
             "epoch": version_of(row.epoch),
             "owner": member_name(row.owner) if row.owner else None,
