@@ -350,7 +350,7 @@ class Node:
 
         `what` is one of "status", "members", "table", "stats", "digests", "lost" (partitions), "merges",
         "consensus", "consensus:states" (digests), "consensus:members" (voters), "copies:<map>:<hex key>",
-        "keys:<map>". `observer` combines further ones.
+        "keys:<map>". `observer` combines the "host" of all members.
 
         Raises:
             ConfigError: only a cluster has that report, and this is one host.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -60,6 +60,10 @@ class Sample:
         self.turns: Iterator[int] = chain.from_iterable(repeat(_TURNS))
         """Says for each read whether to `add` it. All handles share it, because some make only one read."""
         self._counts = Counter[Place]()
+
+    def shift(self, count: int) -> None:
+        """Skip turns. Otherwise processes that read the same keys would all sample the same few."""
+        bytes(islice(self.turns, count % len(_TURNS)))
 
     def add(self, name: str, key: Key) -> None:
         """Count a sampled read."""

@@ -171,6 +171,7 @@ class Store:
                     self._move(place)
                 elif (place.kept or place.states_lifetime) and not place.is_visit:
                     self._move(replace(place, kept=place.kept or self.place.kept))
+                user.tally.sample.shift(os.getpid())
             self._users[user] = statement
             self._settings_seen, self.files.trusted_until = -1, -math.inf
 

@@ -41,7 +41,9 @@ def member_rows(picture: Picture) -> list[Json]:
     rows = [_live_row(picture, one, slow.get(one["id"])) for one in picture.seed["members"]]
     rows += [
         {**NO_FIGURES, **member, "state": "dead", "why": worded(event)["because"]}
-        for event in picture.recent("died")
+        for event in reversed(
+            picture.recent("died")
+        )  # The latest death of each replaces the others.
         for member in event["members"]
         if event["copies"] and event["id"] > 0 and not _is_replaced(picture, member, event)
     ]

@@ -27,6 +27,7 @@ HOT_SHARES: Final = (0.02, 0.6)
 that. The share that it needs stays within `HOT_SHARES`.
 """
 
+SAMPLES_MIN: Final = 5
 DEVIATIONS: Final = 3.5
 """Standard deviations by which a key's samples must exceed that share, so that chance makes no key hot."""
 
@@ -149,7 +150,7 @@ def _hot_keys(picture: Picture) -> Iterable[Json]:
     rows = {name: _map_row(picture, name) for name, _ in samples}
     sampled = Counter(name for name, _ in samples)
     for (name, key), count in samples.items():
-        if count and (reads := rows[name]["reads"]):
+        if count >= SAMPLES_MIN and (reads := rows[name]["reads"]):
             share, even = (
                 min(1.0, rates[name, key] / reads),
                 1 / max(rows[name]["entries"], sampled[name]),

@@ -106,6 +106,8 @@ async def test_the_page_follows_a_split_a_kill_and_a_drain(cluster: TestCluster)
         await page.shows(WHO, "3 of 4 are here", f"{nodes[3].name} died")
         await page.shows("#log li", f"{nodes[3].name} died", "No partition was lost")
         await page.shows(RESTART, "Yes", "cache drain --at")
+        assert "has come back" not in await page.text("#members")
+        await page.shows("#found", "copy on")
         await page.photograph("killed")
 
         await cluster.remove_member(2)
@@ -355,7 +357,11 @@ async def test_no_run_counts_as_running_while_no_worker_lives(tmp_path: Path) ->
 
     async with aclosing_work(App(url)) as work:
         summary, [task] = await work.read("work", {}), await work.read("tasks", {})
+        [row] = (await work.read("runs", {}))["runs"]
+        run = await work.read("run", {"id": row["id"]})
 
+    assert run["is_interrupted"]
+    assert ["its worker died"] == [one["error"] for one in run["steps"][0]["attempts"]]
     assert ["No worker is running."] == [one["title"] for one in summary["problems"]]
     assert (0, 0, 1, 1) == (summary["running"], task["running"], task["waiting"], task["due"])
 

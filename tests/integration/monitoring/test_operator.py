@@ -95,14 +95,13 @@ async def api(link, path):
 
 
 async def check_data(page, link):
-    await page.shows("#functions", "price", "90 %", "quote", "0 %")
-    assert re.search(
-        r"quote\s+shop\s+0 %\s+0\s+10\s+10\s+none\s+\S+ m?s", await page.text("#functions")
-    )
+    await page.shows("#functions", "price shop\t90 %\t9\t1\t1\t", "quote shop\t0 %\t0\t10\t10\t")
+    assert re.search(r"quote.*\t[\d.]+ m?s", await page.text("#functions"))
     assert re.search(
         r'function_misses_total\{function="\S*quote".* 10.0', await api(link, "/metrics")
     )
     await page.shows("#maps .head", "hits since the start")
+    await page.photograph("data")
 
     await page.submit("#find input", "SESSION:")
     await page.shows("#found", "sessions session:ada", "tags: eu", " B", "expires in")
@@ -183,7 +182,7 @@ async def test_both_pages_tell_what_works_and_what_does_not(place, folder):
         await do(second, "submit")
         await page.click("nav a[href='runs.html']")
         await page.shows(FIRST, f"pid {first.pid} died", "Nothing was lost", "export-1")
-        await page.click(f"{FIRST} [data-run]")
+        await page.click(f"{FIRST} [data-run=export-1]")
         await page.shows("#run", "export done", "2 attempts", f"pid {first.pid}: ", "worker died")
         await check_failures(page)
         await check_buttons(page, link)
