@@ -21,7 +21,6 @@ from cache.cli.commands import cli
 from cache.cli.options import Target
 from cache.cli.outcome import exit_code
 from cache.cluster import ClusterConfig, GroupInfo, Node, Siblings
-from cache.cluster.urls import read_url
 from cache.durable import App
 from cache.errors import (
     CacheError,
@@ -35,7 +34,6 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from cache.values.options import split_url
 from tests.support.ports import free_port
 
 GROUP: dict[str, Any] = {
@@ -512,6 +510,7 @@ group main as seen by here
 def test_stats_prints_status_and_counters(fake: type[FakeClient]) -> None:
     """One line per reading."""
     fake.results.update(status={"name": "ada", "entries": 12_345}, stats={"rpc.calls": 2.5})
+    fake.results.update(metrics={"functions": []})
 
     result = run("stats")
 
@@ -660,11 +659,11 @@ def test_the_dashboard_looks_for_work_in_the_given_directory(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     load, directory = Mock(side_effect=SystemExit), tmp_path.resolve() / "a&b c"
-    monkeypatch.setattr("cache.cli.dashboard.load_app", load)
+    monkeypatch.setattr("cache.durable.visits.VisitedWork.on_host", load)
 
     run("dashboard", "--app", "shop", "--directory", str(directory))
 
-    config, _, _ = read_url(split_url(load.call_args.args[-1]), {})
+    (config,) = load.call_args.args
     assert Siblings("shop", str(directory)) == config.discovery
 
 
@@ -678,7 +677,7 @@ ESCAPED = r"a\x1b]0;title\x07\x9b2J"
     ("command", "results"),
     [
         ("pending", {"pending": [{"name": HOSTILE, "address": "a:1", "host": None}]}),
-        ("stats", {"status": {"name": HOSTILE}, "stats": {}}),
+        ("stats", {"status": {"name": HOSTILE}, "stats": {}, "metrics": {"functions": []}}),
         ("ready", {"status": {"unready": HOSTILE}}),
         ("raft info", {"consensus": {"main": GROUP | {"leader": HOSTILE}}}),
         ("set k v", {"set": WrongTypeError(HOSTILE)}),
