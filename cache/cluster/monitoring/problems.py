@@ -107,9 +107,7 @@ def _of_workers(picture: Picture, rows: list[Json]) -> Iterator[Json]:
     if idle := listed([row["name"] for row in rows if row["workers"] == []]):
         is_one_host = picture.cluster["is_one_host"]
         title = "The application has stopped." if is_one_host else f"No worker runs on {idle}."
-        yield problem(
-            "look", title, "None of its processes has the cache open.", "Start its workers."
-        )
+        yield problem("look", title, "No process has the cache open.", "Start its workers.")
     since = picture.seed["now"] - RECENT
     if deaths := [one for one in worker_deaths(picture) if one["at"] > since]:
         pids = listed([str(one["pid"]) for one in deaths])

@@ -192,7 +192,7 @@ async def test_both_pages_tell_what_works_and_what_does_not(place, folder):
         await page.shows(SCHEDULE, "Once a worker runs")
         assert "as planned" not in await page.text("main")
         await page.click("nav a[href='index.html']")
-        await page.shows(FIRST, "None of its processes has the cache open")
+        await page.shows(FIRST, "No process has the cache open")
         assert f"Worker {second.pid}" not in await page.text("main")
 
 
