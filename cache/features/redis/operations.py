@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
 from cache.features.redis.data.table import apply
 from cache.features.redis.database import Context, Database, require
-from cache.features.redis.replies import ErrorReply, encode, size_bytes
-from cache.store.addresses import At
+from cache.features.redis.replies import OK, RESP2, ErrorReply, encode, size_bytes
 from cache.store.operation import Operation
 from cache.store.rows import Rows
 
 PIPELINE_BYTES: Final = 64 << 10
 """Bytes of replies after which a pipeline's batch ends, so that a slow reader holds little."""
+
+_SET: Final = (b"SET", b"set")
+_OK: Final = encode(OK, RESP2)
 
 
 class CommandResults(Struct, frozen=True, array_like=True):
@@ -27,9 +28,8 @@ class CommandResults(Struct, frozen=True, array_like=True):
 
 
 class RunCommands(Operation[CommandResults | None], frozen=True):
-    """Runs commands on keys of one slot. Returns None if a watched key has another version."""
+    """Runs commands in the database of `at`. Returns None if a watched key has another version."""
 
-    places: list[At]
     commands: list[Annotated[list[bytes], Meta(min_length=1)]]
     watched: list[tuple[bytes, int]]
     context: Context
@@ -38,11 +38,8 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
 
     is_edit = True
 
-    def others(self) -> Sequence[At]:
-        return self.places
-
     def apply(self, rows: Rows, now: float) -> CommandResults | None:
-        db = Database(rows, now, [self.at, *self.places], self.context)
+        db = Database(rows, now, self.at, self.context)
         if self.writes and rows.settings.has_rules:
             db.idle_seconds = rows.settings.rules(db.name).max_idle
         outcome = self.run_on(db)
@@ -57,6 +54,10 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
         for key, version in self.watched:
             if apply(db, [b"step.version", key]) != version:
                 return None
+        pairs = [words[1:] for words in self.commands if len(words) == 3 and words[0] in _SET]
+        if len(pairs) == len(self.commands) > 1 and self.writes:
+            db.put_all(pairs)
+            return CommandResults([_OK] * len(pairs), [])
         replies: list[bytes | int] = []
         size, limit, protocol = 0, self.context.reply_bytes_max, self.context.protocol
         for words in self.commands:

@@ -32,7 +32,7 @@ def run(entry: MutableEntry, packed: bytes) -> bytes:
     """Return the packed result of a packed `RunCommands`."""
     operation = decode(packed, type=RunCommands)
     rows = cast(Rows, _OneRow(entry, operation.at))
-    return encode(operation.run_on(Database(rows, 0.0, [operation.at], operation.context)))
+    return encode(operation.run_on(Database(rows, 0.0, operation.at, operation.context)))
 
 
 class _OneRow:
@@ -67,6 +67,10 @@ class _OneRow:
     def put(self, at: At, value: bytes, expiry: float, tags: Sequence[str], now: float) -> None:
         self._of(at).set_raw(value, math.inf, keep_tags=bool(tags))
         self._entry.touch(None if expiry == math.inf else expiry)
+
+    def put_many(self, puts: Sequence[tuple[At, bytes, float]], now: float) -> None:
+        for at, value, expiry in puts:
+            self.put(at, value, expiry, (), now)
 
     def touch(self, at: At, entry: Entry, expiry: float, now: float) -> None:
         self._of(at).touch(None if expiry == math.inf else expiry)

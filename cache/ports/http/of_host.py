@@ -8,9 +8,9 @@ from cache.cluster.ids import Address
 from cache.cluster.monitoring.host_status import awaits_first_call, observer_of
 from cache.durable.visits import VisitedWork
 from cache.errors import CacheError, ConfigError
+from cache.ports.host import OpenPort
 from cache.ports.http.dashboard import Dashboard
 from cache.ports.http.server import HttpPort
-from cache.ports.roles import OpenPort
 from cache.store.shards import BusyError
 from cache.store.stating import AT, ReadSettings
 
