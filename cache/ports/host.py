@@ -21,6 +21,7 @@ from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
 from cache.store.folder import Place
 from cache.store.private import make_private_folder, meeting_folder
+from cache.store.roster import Roster
 
 # ruff: noqa: D102  (`Node` documents the methods)
 
@@ -56,6 +57,8 @@ class PortsPart(HostPart):
         self, config: ClusterConfig, files: MemberFiles, on_open: Callable[[], None]
     ) -> None:
         super().__init__(Host(config, has_ports=True))
+        if (place := self._host.backend.store.place) is not None:
+            Roster.at(place).stay_out()  # This process is no worker.
         self._files, self._on_open = files, on_open
         self._open: dict[str, OpenPort] = {}
         self._scope, self._undo = Scope("ports"), AsyncExitStack()

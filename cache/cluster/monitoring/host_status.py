@@ -47,7 +47,7 @@ def observer_of(host: Host) -> Observer:
     return Observer(query, lambda: [STORE])
 
 
-def awaits_first_call(store: Store, error: Exception) -> bool:
+def _awaits_first_call(store: Store, error: Exception) -> bool:
     """Return whether an error only says that a visitor has found no store, although workers are listed."""
     is_absent = isinstance(error, UnavailableError) and error.__cause__ is None
     return is_absent and store.is_visited and store.files.is_closed and bool(workers_of(store))
@@ -181,7 +181,7 @@ class HostReporter:
         try:
             self._run(ReadSettings(AT))  # It opens the store, and adopts its settings.
         except UnavailableError as error:
-            if not awaits_first_call(self._store, error):
+            if not _awaits_first_call(self._store, error):
                 raise
             return Census()
         self._store.publish()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NoReturn
 
 from cache.cluster.ids import Address
-from cache.cluster.monitoring.host_status import awaits_first_call, observer_of
+from cache.cluster.monitoring.host_status import observer_of
 from cache.durable.visits import VisitedWork
 from cache.errors import CacheError, ConfigError
 from cache.ports.host import OpenPort
@@ -25,6 +25,7 @@ async def open_port(host: Host) -> OpenPort:
         OSError: the address cannot be bound.
     """
     assert host.config.http_bind is not None
+    await host.backend.ready()
     observer, work = observer_of(host), VisitedWork.on_host(host.config)
     pages = Dashboard(
         host.app, observer, _review, lambda: work, lambda name, key: host.maps.map(name).delete(key)
@@ -48,12 +49,11 @@ async def open_port(host: Host) -> OpenPort:
 
 def _why_unready(host: Host) -> str | None:
     try:
-        host.backend.marks()  # It enters the store, unless a call has done so.
         host.backend.store.run(ReadSettings(AT))
     except BusyError:
         return None  # Calls wait for that, and then succeed.
     except CacheError as error:
-        return None if awaits_first_call(host.backend.store, error) else str(error)
+        return str(error)
     return None
 
 

@@ -11,18 +11,15 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from cache.backends.host import Host
 from cache.cluster import ClusterConfig, MapStore, Node, StoreConfig
 from cache.cluster.credentials import user_token
-from cache.ports.http.role import open_port
-from cache.urls import cluster_config
 from tests.integration.docs.documented import ROOT
 from tests.integration.durable.conftest import postgres  # noqa: F401  # a fixture
 from tests.integration.hosts.members import end_members
 from tests.integration.monitoring.test_dashboard import FIRST, WHO, check_widths, command
 from tests.integration.monitoring.test_shell import cache as shell
 from tests.support.browser import browser, needs_chromium
-from tests.support.http_client import fetch
+from tests.support.http_client import fetch, free_address
 from tests.support.ports import host_address
 from tests.support.waiting import eventually
 
@@ -248,32 +245,31 @@ async def test_a_server_that_has_made_no_call_runs_with_all_its_workers(folder, 
 async def test_the_port_of_a_host_shows_the_jobs_from_their_files_and_is_no_worker(
     folder, tmp_path
 ):
-    url = f"cluster://siblings/shop?directory={folder}"
-    program = (
-        "import sys\nfrom cache.durable import App, SyncApp\n"
-        "app = App(sys.argv[1]); task = app.task(lambda: 1, name='count')\n"
-        "SyncApp(app).submit(task).result(); print(flush=True); input()"
-    )
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", program, f"{url}&data_dir={tmp_path}"),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    )
-    host = Host(cluster_config(f"{url}&http_bind=127.0.0.1:0"), is_visit=True)
-    async with AsyncExitStack() as stack:
-        stack.push_async_callback(process.communicate, b"\n")
-        stack.push_async_callback(host.close)
-        page = await stack.enter_async_context(browser())
-        await process.stdout.readline()
-        address, close = await open_port(host)
-        stack.push_async_callback(close)
+    url, address = f"cluster://siblings/shop?directory={folder}", free_address()
+    urls = f"{url}&http_bind={address}", f"{url}&data_dir={tmp_path}"
+    async with worker(*urls) as process, browser() as page:
+        await do(process, "use", "submit")
 
-        assert [200, 200] == [(await fetch(address, one)).status for one in ("/readyz", "/metrics")]
         await page.open(f"http://{address}/#token={user_token()}")
         await page.shows(WHO, "1 process", f"pid {process.pid}.")
-        await page.shows("#ask", "Yes.", "The first call begins the store")
+        await page.shows("#functions", "quote")
+        await page.submit("#find input", "ada")
+        await page.shows("#found", "session:ada")
+        assert "private" not in await page.text("body")
+        await page.click("#found [data-act=delete]")
+        await page.click("#sure .go")
+        await page.shows("#found", "There is no such entry")
         await page.click("nav a[href='runs.html']")
-        await page.shows("#tasks", "count")
+        await page.shows("#failed", "Retry 120")
+
+
+@needs_chromium
+async def test_an_application_with_only_jobs_runs_although_it_has_no_store(folder, tmp_path):
+    app = App(f"cluster://siblings/shop?directory={folder}&data_dir={tmp_path}")
+    async with app, command("--app", "shop", "--directory", str(folder)) as link, browser() as page:
+        await page.open(link)
+
+        await page.shows("#ask", "Yes.", "1 process", "The first call begins the store")
 
 
 class Rows(MapStore):
