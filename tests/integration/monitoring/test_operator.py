@@ -13,6 +13,7 @@ import pytest
 
 from cache.cluster import ClusterConfig, MapStore, Node, StoreConfig
 from cache.cluster.credentials import user_token
+from cache.durable import App
 from tests.integration.docs.documented import ROOT
 from tests.integration.durable.conftest import postgres  # noqa: F401  # a fixture
 from tests.integration.hosts.members import end_members
