@@ -27,7 +27,13 @@ REMEDIES: Final = {
 
 def problems_of(status: Json, deaths: Sequence[Death]) -> list[Json]:
     """Return the problems in the result of `summarize`, the worst first."""
-    return [*_stops(status), *_failures(status), *_stuck(status), *map(_death, deaths)]
+    return [
+        *_stops(status),
+        *_failures(status),
+        *_restarts(status),
+        *_stuck(status),
+        *map(_death, deaths),
+    ]
 
 
 def _stops(status: Json) -> Iterator[Json]:
@@ -70,6 +76,13 @@ def _failures(status: Json) -> Iterator[Json]:
         runs = many(sum(failing.values()), "run has", "runs have")
         title = f"Every run of {listed(list(failing))} fails."
         yield problem("look", title, f"{runs} failed, and none has succeeded since.", todo)
+
+
+def _restarts(status: Json) -> Iterator[Json]:
+    for one in status["singletons"]:
+        if one["why"] and not one["is_past"]:
+            title = f"The singleton {one['name']} has restarted after an error."
+            yield problem("look", title, one["why"], "The log of its worker has the traceback.")
 
 
 def _stuck(status: Json) -> Iterator[Json]:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any, Final
 
+from cache.durable.catalog import BACKOFF_MAX
 from cache.durable.client import Client
 from cache.durable.data.overview import (
     Fault,
@@ -89,7 +90,13 @@ async def summarize(client: Client) -> Json:
         "tasks": tasks,
         "schedules": await _schedules(client, duties.schedules),
         "singletons": [
-            {"name": name, "on": member if member in living else None, "since": since, "why": error}
+            {
+                "name": name,
+                "on": member if member in living else None,
+                "since": since,
+                "why": error,
+                "is_past": head.now - since > 2 * BACKOFF_MAX,
+            }
             for name, member, since, error in duties.singletons
         ],
     }

@@ -8,12 +8,15 @@ from typing import Any  # Any: Django has no types.
 from django.core.cache import caches
 from redis import Redis
 
+from cache.backends.host import Host
 from cache.backends.redis.backend import RedisBackend
 from cache.backends.redis.clients import Blocking
 from cache.cluster.discovery.hosts import local_host_of
 from cache.cluster.ids import parse_address
-from cache.errors import ConfigError
+from cache.errors import ConfigError, UnavailableError
+from cache.features.drivers import drive
 from cache.integrations.django import Cache
+from cache.runtime.servers import will_change_user
 
 
 def get_redis_connection(alias: str = "default", write: bool = True) -> Redis:
@@ -21,6 +24,7 @@ def get_redis_connection(alias: str = "default", write: bool = True) -> Redis:
 
     Raises:
         ConfigError: that cache has neither.
+        UnavailableError: another program has the port's address.
     """
     backend: Any = caches[alias]
     opening = backend.shared.cache._opening if isinstance(backend, Cache) else None
@@ -33,8 +37,15 @@ def get_redis_connection(alias: str = "default", write: bool = True) -> Redis:
             " resp_bind=127.0.0.1:6379"
         )
     if (node := backend.shared.cache.node).resp_address is None:
-        backend.shared.start()
-    address = node.resp_address or config.resp_bind  # A command uses the port of the running site.
+        if isinstance(opening, Host) and opening.ports is not None:
+            drive(opening.ports.open(is_needed=True))
+        else:
+            backend.shared.start()
+    if (address := node.resp_address) is None and not will_change_user():
+        raise UnavailableError(
+            f"another program has resp_bind={config.resp_bind}; end it, or choose another port"
+        )
+    address = address or config.resp_bind
     return _client(local_host_of(address), parse_address(address)[1], config.required_resp_password)
 
 

@@ -43,6 +43,7 @@ class OpenPort(NamedTuple):
     close: Callable[[], Awaitable[None]]
     has_listeners: Callable[[], bool] = bool
     """Returns whether clients would miss messages if this process left the store."""
+    has_clients: Callable[[], bool] = bool
 
 
 class PortsPart(HostPart):
@@ -71,23 +72,29 @@ class PortsPart(HostPart):
     def http_address(self) -> Address | None:
         return Address(self._open["http"].address) if "http" in self._open else None
 
+    def has_clients(self) -> bool:
+        """Return whether a client is connected to the Redis port."""
+        return any(port.has_clients() for port in self._open.values())
+
     async def start(self, node: object) -> None:
         now = asyncio.get_running_loop().time
         try:
             await super().start(node)
             deadline = now() + BIND_PATIENCE
-            while (errors := await self._open_missing()) and now() < deadline:  # noqa: ASYNC110
+            while (errors := await self._open_missing()) and now() < deadline:
+                for bind in errors:  # Later, its holder might just be between two workers.
+                    _end_abandoned(bind)
                 await asyncio.sleep(LOOK_INTERVAL)
         except BaseException:
             await self.close()
             raise
-        for error in errors:
+        for error in errors.values():
             logger.warning("ports.taken: %s; it opens when that program has ended", error.strerror)
         self._scope.spawn(self._attend(), name="attend")
 
-    async def _open_missing(self) -> list[OSError]:
+    async def _open_missing(self) -> dict[Address, OSError]:
         """Open the ports that are not open, and return the errors of those that are taken."""
-        errors = []
+        errors = {}
         for kind, bind in (("resp", self.config.resp_bind), ("http", self.config.http_bind)):
             if bind is None or kind in self._open:
                 continue
@@ -96,8 +103,7 @@ class PortsPart(HostPart):
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-                errors.append(error)
-                _end_abandoned(bind)
+                errors[bind] = error
             else:
                 self._open[kind] = port
                 self._undo.push_async_callback(port.close)

@@ -142,6 +142,10 @@ class Ports:
             return [asdict(one) for one in await gate.approvals.pending()]
         return await gate.approvals.decide(name, "approved" if action == "approve" else "rejected")
 
+    def has_clients(self) -> bool:
+        """Return whether a Redis client is connected."""
+        return self._resp is not None and self._resp.has_clients()
+
     async def finish(self) -> None:
         """Reply to the running commands of Redis clients, and accept no more."""
         if self._resp is not None:

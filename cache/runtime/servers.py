@@ -12,6 +12,7 @@ from cache.runtime.system.users import user_id
 SERVERS: Final = frozenset(
     {"daphne", "fastapi_cli", "granian", "gunicorn", "hypercorn", "uvicorn", "waitress"}
 )
+ABRUPT: Final = ("billiard.", "multiprocessing.popen_fork", "rq.worker")
 DJANGO_SERVERS: Final = ("runserver", "runserver_plus")
 
 
@@ -30,6 +31,12 @@ def is_forked_by_server() -> bool:
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
     packages = (name.partition(".")[0] for name in callers)
     return next((one for one in packages if one not in ("cache", "gevent")), "") in SERVERS
+
+
+def will_exit_abruptly() -> bool:
+    """Return whether this is the child of a library that ends its children without exit handlers."""
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    return any(name.startswith(ABRUPT) for name in callers) and not is_in_server()
 
 
 def is_in_server() -> bool:

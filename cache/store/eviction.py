@@ -3,6 +3,8 @@
 Each round looks at a sample of the entries. Those that were read or counted most recently are spared, up to
 half of the sample's bytes. Of the others, the longest unused go first. This is a sampled form of segmented
 LRU (Karedla, Love, Wherry, 1994), so a flood of entries that nobody reads evicts only its own kind.
+
+A Redis database is spared, because clients keep queues and indexes there. Its port refuses writes instead.
 """
 
 from __future__ import annotations
@@ -55,14 +57,17 @@ class Sample(Operation[list[Candidate]], frozen=True):
 
     chance: float
     share: float
+    spares_databases: bool
     writes = False
 
     def apply(self, rows: Rows, now: float) -> list[Candidate]:
-        if not (name := self.at[0] or rows.spread.draw(self.chance)):
+        if not (name := self.at[0] or rows.spread.draw(self.chance, self.spares_databases)):
             return []
         found = [Candidate(name, *row) for row in rows.sample(name, self.share, SAMPLE)]
         if len(found) < SAMPLE and not self.at[0] and rows.spread.has_many:
             found += starmap(Candidate, rows.sample_after(name, SAMPLE - len(found)))
+        if self.spares_databases and not self.at[0]:
+            return [one for one in found if not one.map.startswith(DATABASE)]
         return found
 
 
@@ -229,7 +234,11 @@ class Upkeep:
         wanted_entries: float = 0,
     ) -> list[Candidate]:
         """Evict up to a quarter of a sample, but never the entry that was just written."""
-        samples = (self._attempt(Sample(at, self._chance(), self._chance())) for at in places)
+        # Python's writes to a database are not refused, so the limit itself has the last word.
+        spares = self._settings.is_gathering or sum(self._header.pinned) <= self._settings.limit
+        samples = (
+            self._attempt(Sample(at, self._chance(), self._chance(), spares)) for at in places
+        )
         sample = [one for found in samples for one in found or () if one.spot != self._latest[2]]
         victims: dict[int, list[Candidate]] = {}
         for count, one in enumerate(self._in_order(sample, now)[: math.ceil(len(sample) / 4)]):

@@ -184,7 +184,11 @@ class MemberRows(Rows):
     def bytes_used(self) -> tuple[int, int]:
         (_, pinned, factor), settings = self._weigh(), self.settings
         own = self._sums(None)[1] + pinned * (settings.budget or 0) // settings.limit
-        return int(own * factor), pinned
+        return int(own * factor), pinned + int(self._database_bytes() * factor)
+
+    def has_room(self, size: int = 0) -> bool:
+        is_full = self._partition(self.operation.at[2]) in self.settings.full_partitions
+        return not is_full and super().has_room(size)
 
     def counted_bytes(self, name: str) -> int:
         """Return what a map takes of the limit, whether this member owns it or not."""

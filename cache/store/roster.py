@@ -16,7 +16,12 @@ from typing import Final, NamedTuple
 
 from cache.errors import CacheError
 from cache.runtime.forks import watch
-from cache.runtime.servers import is_forked_by_server, is_in_server, will_change_user
+from cache.runtime.servers import (
+    is_forked_by_server,
+    is_in_server,
+    will_change_user,
+    will_exit_abruptly,
+)
 from cache.runtime.system.files import is_at, open_file, read_at, remove_file, write_at
 from cache.runtime.system.locks import lock_file
 from cache.runtime.threads import singleton
@@ -26,6 +31,8 @@ DEATHS_MAX: Final = 20
 
 LOCKED: Final = b"+"
 """A process writes this once it has its lock. Nobody tests the lock of an empty file."""
+PASSING: Final = b"-"
+"""The same for a process whose ordinary end leaves its file, and must not pass for a death."""
 
 
 class Process(NamedTuple):
@@ -92,7 +99,7 @@ class Roster:
             descriptor = open_file(path, os.O_RDWR | os.O_CREAT)
             self._entry = os.getpid(), path, descriptor
             if lock_file(descriptor):
-                write_at(descriptor, LOCKED, 0)
+                write_at(descriptor, PASSING if will_exit_abruptly() else LOCKED, 0)
 
     def _remove(self) -> None:
         entry, self._entry = self._entry, None
@@ -138,7 +145,10 @@ def _death_of(path: Path) -> float | None:
             return None
         if not is_at(descriptor, path):  # Its process has just closed.
             raise FileNotFoundError(path)
-        if (text := read_at(descriptor, 32, 0)) == LOCKED:
+        if (text := read_at(descriptor, 32, 0)) == PASSING:
+            remove_file(path)
+            raise FileNotFoundError(path)
+        if text == LOCKED:
             write_at(descriptor, text := b"%020.6f" % time.time(), 0)
         return float(text)
     finally:

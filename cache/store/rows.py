@@ -16,7 +16,7 @@ import apsw
 from msgspec.msgpack import decode, encode
 
 from cache.errors import OverloadedError
-from cache.store.addresses import IN_SHARD, SHARD_SHIFT, At, part_of
+from cache.store.addresses import DATABASE, IN_SHARD, SHARD_SHIFT, At, part_of
 from cache.store.header import READ_MASK, SHORT, STAMP_SHIFT, Header
 from cache.store.items import REMOVALS, Head, Item, Items, encode_head, head_of
 from cache.store.large_values import LARGE_BYTES, REFERENCE, REFERS, SPARE_BYTES_MAX, LargeValues
@@ -201,11 +201,15 @@ class Rows:
         """After the commit, wake those who wait at an address."""
         self.signals.append(at[2])
 
+    def has_room(self, size: int = 0) -> bool:
+        """Return whether the limit has room for more bytes that are never evicted."""
+        return sum(self._header.pinned) + size <= self.settings.limit * 7 // 8
+
     def require_room(self, size: int) -> None:
-        """Raise `OverloadedError` unless the limit has room for more bytes that are never evicted."""
-        if sum(self._header.pinned) + size > self.settings.limit * 7 // 8:
+        """Raise `OverloadedError` unless it `has_room`."""
+        if not self.has_room(size):
             raise OverloadedError(
-                "topics and queued writes, which are never evicted, fill the memory limit of"
+                "topics, queued writes and Redis databases, which are never evicted, fill the memory limit of"
                 f" {self.settings.limit} bytes; raise limits.memory_bytes_max, or lower their capacities"
             )
 
@@ -246,7 +250,10 @@ class Rows:
     def bytes_used(self) -> tuple[int, int]:
         """Return the bytes that count towards the limit, and those of the rows that are never evicted."""
         weights, pinned, factor = self._weigh()
-        return int(weights * factor), pinned
+        return int(weights * factor), pinned + int(self._database_bytes() * factor)
+
+    def _database_bytes(self) -> float:
+        return self.run("select total(bytes) from maps where name glob ?", (f"{DATABASE}*",)).get  # type: ignore[no-any-return]
 
     def _weigh(self) -> tuple[int, int, float]:
         """Return the weights of all rows, those of the pinned, and by what factor the files exceed them."""
@@ -758,6 +765,11 @@ class Rows:
     def first_due(self) -> float:
         """Return an instant before which no entry of the shard expires."""
         return self.run("select coalesce(min(due), 9e999) from entries where due is not null").get  # type: ignore[no-any-return]
+
+    def count_expired(self, name: str, now: float) -> int:
+        """Return how many entries of a map `purge` has yet to remove."""
+        query = f"select count(*) from entries where due <= ?1 and deadline <= ?1 and id >> {MAP_SHIFT} = ?2"
+        return int(self.run(query, (now, self._number(name))).get)
 
     def has_due(self, now: float) -> bool:
         """Return whether `purge` would find an entry, a record, an item or a file."""

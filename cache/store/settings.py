@@ -66,6 +66,10 @@ class Settings:
         self.budget: int | None = None
         self.share = 1.0
         """For a member of a cluster: the bytes that it may own, and its share of each map's limits."""
+        self.full_partitions: frozenset[int] = frozenset()
+        """Those whose Redis databases fill one of their holders."""
+        self.is_gathering = False
+        """Whether an upgrade moves the Redis databases, which then take room twice."""
         self.stated_policies: dict[str, dict[str, Any]] = {}
         self.backed: frozenset[str] = frozenset()
         self.has_bounds = self.has_rules = False

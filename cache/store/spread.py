@@ -6,6 +6,7 @@ from bisect import bisect_right
 from itertools import accumulate
 from typing import Final
 
+from cache.store.addresses import DATABASE
 from cache.store.records import Run
 
 MAPS_PER_USE: Final = 8
@@ -26,10 +27,11 @@ class Spread:
         """Whether the maps are so many that each may have only a few entries."""
         return len(self._names) > MAPS_PER_USE
 
-    def draw(self, chance: float) -> str:
+    def draw(self, chance: float, spares_databases: bool) -> str:
         """Return a map, or "" if none has an entry."""
         if self._uses <= 0:
             found = self._run("select name, bytes from maps where number and bytes").fetchall()
+            found = [one for one in found if not (spares_databases and one[0].startswith(DATABASE))]
             self._names = [name for name, _ in found]
             self._ends = list(accumulate(size for _, size in found))
             self._uses = len(found) // MAPS_PER_USE

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 logger = GuardedLogger(__name__)
 
 PAGE: Final = 256
-LOOK_INTERVAL: Final = 0.05
+LOOK_INTERVAL: Final = 0.2
 
 START_PATIENCE: Final = 20.0
 """Seconds for which a start waits. The rest of the cache then serves beside the move."""
@@ -64,15 +64,18 @@ class Gather(Operation[None], frozen=True):
 class _Survey(Operation[tuple[dict[str, int], set[int], bool]], frozen=True):
     """Returns the bytes of each database that has strays, their partitions, and whether writes are queued."""
 
+    partition_count: int
     writes = False
 
     def apply(self, rows: Rows, now: float) -> tuple[dict[str, int], set[int], bool]:
         own, sizes, partitions = cast(MemberRows, rows), Counter[str](), set[int]()
         for name in own.databases():
-            for partition, _, size in own.shares(name):
-                if own.entry_marks(name, partition, 1, has_slot=False):
-                    sizes[name] += size
-                    partitions.add(partition)
+            home = partition_of(locate_in_cluster(name, b"")[2], self.partition_count)
+            held = {partition for partition, _, _ in own.shares(name)}
+            if home in held and not own.entry_marks(name, home, 1, has_slot=False):
+                held.remove(home)
+            if held:
+                sizes[name], partitions = own.counted_bytes(name), partitions | held
         queued = rows.run(
             "select space, spot from records where space glob ?", (f"{PENDING}{DATABASE}*",)
         ).fetchall()
@@ -148,7 +151,9 @@ class Gathering:
     def _survey(self) -> bool:
         sizes, places, has_queued = Counter[str](), [], False
         for at in parts_in_cluster(""):
-            here, partitions, is_queued = self._replicas.run(_Survey(at))
+            here, partitions, is_queued = self._replicas.run(
+                _Survey(at, self._replicas.member_store.count)
+            )
             sizes.update(here)
             places += [(at, one) for one in sorted(partitions)]
             has_queued |= is_queued
@@ -165,6 +170,7 @@ class Gathering:
     async def run(self) -> None:
         """Move this member's strays, until a table has none."""
         placement, reported = self._placement, ""
+        logger.info("upgrade.moving: each Redis database moves to its hosts, and then serves")
         while (table := placement.table).has_strays:
             if (refusal := refusal_of(table)) is not None:
                 if reported != (reported := str(refusal)):
@@ -176,12 +182,14 @@ class Gathering:
                 entry = table.present.get(placement.member)
                 if not self.strays() and entry is not None and entry.strays:
                     placement.ask_for_round()
-                for at, partition in self._places:
+                for at in dict.fromkeys(at for at, _ in self._places):
                     # No owner tells a backup of an expiry.
                     while self._replicas.run(Purge(at)):  # noqa: ASYNC110
                         await asyncio.sleep(0)
+                for at, partition in self._places:
                     await self._move(at, partition)
             await asyncio.sleep(LOOK_INTERVAL)
+        logger.info("upgrade.moved")
         self._settled.set()
 
     async def _move(self, at: At, partition: int) -> None:

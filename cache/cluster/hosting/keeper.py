@@ -15,12 +15,13 @@ from cache.cluster.hosting.launch import cannot_start, launch
 from cache.cluster.hosting.logs import relay_log
 from cache.cluster.hosting.settings import Summary, store_place
 from cache.errors import CacheError, ClosedError, ConfigError, UnavailableError
-from cache.features.drivers import sleep
+from cache.features.drivers import drive, sleep
 from cache.runtime.clock import SystemClock
 from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
-from cache.runtime.servers import is_in_server, will_change_user
+from cache.runtime.servers import is_forked_by_server, is_in_server, will_change_user
 from cache.runtime.system.locks import lock_file
+from cache.runtime.system.users import user_id
 from cache.values.remote_errors import unpack_error
 
 logger = GuardedLogger(__name__)
@@ -71,10 +72,16 @@ class MemberKeeper:
         self._card: Card | None = None
         self._came_at = self._launched_at = -math.inf
         self._reported = self._retiring = ""
-        watch(self, type(self)._forked)
+        self._keeping: dict[int, object] = {}
+        """The same for the thread that reaches the member without a call."""
+        self._former_user: int | None = None
+        """The user who has loaded the application for workers that will be another one's."""
+        watch(self, MemberKeeper._forked)
 
     def _forked(self) -> None:
         self._seating = threading.RLock()
+        if self._former_user is not None and is_forked_by_server():
+            self._keep_in_thread()
 
     def __repr__(self) -> str:
         return f"<the member in {self.files.folder}>"
@@ -89,12 +96,47 @@ class MemberKeeper:
 
         The other hosts need its vote whether or not a request arrives here.
         """
-        if will_change_user():  # This user's member would keep the port from that of the workers.
-            return
         with suppress(CacheError, OSError):  # The first call reports it.
-            card = self.files.card()
-            if (card.state != "drained" and not card.is_supervised) if card else is_in_server():
+            card = None if will_change_user() else self.files.card()
+            if card and (card.state == "drained" or card.is_supervised):
+                return
+            if is_in_server():
+                self._keep_running()
+            elif card:
                 self._run_one()
+
+    def _keep_running(self) -> None:
+        """Run a member, and replace it if it dies, even if this process never makes a call."""
+        if will_change_user():  # This user's member would keep the port from that of the workers.
+            self._former_user = user_id()
+        else:
+            self._run_one()  # uWSGI may let no thread run.
+            self._keep_in_thread()
+
+    def _keep_in_thread(self) -> None:
+        token = object()
+        if self._keeping.setdefault(os.getpid(), token) is token:
+            with suppress(RuntimeError):  # The member then only gets no successor.
+                threading.Thread(
+                    target=self._reach_at_last, args=[token], name="cache.member", daemon=True
+                ).start()
+
+    def _reach_at_last(self, token: object) -> None:
+        while user_id() == self._former_user:
+            time.sleep(POLL_INTERVAL)
+        reported = ""
+        while self._keeping.get(os.getpid()) is token:
+            try:
+                drive(self.reach(until_serving=True))
+                break
+            except ClosedError:
+                return
+            except (CacheError, OSError) as error:
+                if reported != (reported := str(error)):
+                    logger.error("member.not_started: %s", error)
+                time.sleep(RETRY_INTERVAL)
+        if os.getpid() not in self._keeping:  # It was closed just before `reach` began.
+            self.close()
 
     def _run_one(self) -> None:
         """Count as a worker, and start a process unless one runs."""
@@ -272,6 +314,7 @@ class MemberKeeper:
     def close(self) -> None:
         """Stop counting as a worker, until the next `reach`. Idempotent."""
         self._close_count += 1
+        self._keeping.pop(os.getpid(), None)
         if self._watcher.pop(os.getpid(), None):
             relay_log(self.files.folder)
         self._stand_up()

@@ -4,23 +4,15 @@ from __future__ import annotations
 
 import atexit
 import os
-import threading
-import time
 from contextlib import suppress
 from typing import Final
 
 from cache.backends.stand_ins import folder_of_test_jobs
-from cache.cluster.config import ClusterConfig
-from cache.cluster.hosting.keeper import POLL_INTERVAL, RETRY_INTERVAL, MemberKeeper
+from cache.cluster.hosting.keeper import POLL_INTERVAL, MemberKeeper
 from cache.cluster.ids import parse_address
-from cache.errors import CacheError, ClosedError
 from cache.features.drivers import drive, sleep
 from cache.runtime.clock import SystemClock
-from cache.runtime.logs import GuardedLogger
 from cache.runtime.servers import is_django_command, may_be_in_server, will_change_user
-from cache.runtime.system.users import user_id
-
-logger = GuardedLogger(__name__)
 
 LEAVE_PATIENCE: Final = 3.0
 """Seconds for which the last worker waits until that process has ended, or has left the store."""
@@ -29,66 +21,27 @@ LEAVE_PATIENCE: Final = 3.0
 class PortKeeper(MemberKeeper):
     """Keeps that process as workers with `peers` keep their member. No call of the cache waits for it."""
 
-    def __init__(self, config: ClusterConfig) -> None:
-        super().__init__(config)
-        self._keeping: dict[int, object] = {}
-        """By process id, a token of the thread that reaches it."""
-        self._former_user: int | None = None
-        """The user who has loaded the application for workers that will be another one's."""
-
-    def _forked(self) -> None:
-        super()._forked()
-        if self._former_user is not None:
-            self._keep_in_thread()
-
     def keep(self) -> None:
         """Open the ports soon, unless this is a test or a command of Django. This never raises."""
-        if os.getpid() in self._keeping or _is_bystander():
-            return
-        if will_change_user():
-            self._former_user = user_id()
-            return
-        self._run_one()  # uWSGI may let no thread run.
-        self._keep_in_thread()
+        if os.getpid() not in self._keeping and not _is_bystander():
+            self._leave_at_exit()
+            self._keep_running()
 
-    async def open(self) -> None:
-        """Wait until the ports are open or known to be taken. A test or a command gets only port 0.
+    async def open(self, *, is_needed: bool = False) -> None:
+        """Wait until the ports are open or known to be taken.
+
+        A test or a command gets only port 0, unless the port `is_needed` by a client of its own.
 
         Raises:
             OSError: an address cannot be bound for another reason.
             CacheError: see `reach`.
         """
         binds = filter(None, (self._config.resp_bind, self._config.http_bind))
-        if will_change_user() or (_is_bystander() and any(parse_address(one)[1] for one in binds)):
+        is_shared = any(parse_address(one)[1] for one in binds)
+        if will_change_user() or (is_shared and not is_needed and _is_bystander()):
             return
         self._leave_at_exit()
         await self.reach(until_serving=True)
-
-    def _keep_in_thread(self) -> None:
-        token = object()
-        if self._keeping.setdefault(os.getpid(), token) is token:
-            self._leave_at_exit()
-            with suppress(RuntimeError):  # The process was started, and only gets no successor.
-                threading.Thread(
-                    target=self._reach_at_last, args=[token], name="cache.ports", daemon=True
-                ).start()
-
-    def _reach_at_last(self, token: object) -> None:
-        while user_id() == self._former_user:
-            time.sleep(POLL_INTERVAL)
-        reported = ""
-        while self._keeping.get(os.getpid()) is token:
-            try:
-                drive(self.reach(until_serving=True))
-                break
-            except ClosedError:
-                return
-            except (CacheError, OSError) as error:
-                if reported != (reported := str(error)):
-                    logger.error("ports.not_opened: %s", error)
-                time.sleep(RETRY_INTERVAL)
-        if os.getpid() not in self._keeping:  # It was closed just before `reach` began.
-            self.close()
 
     def _leave_at_exit(self) -> None:
         atexit.unregister(self._on_exit)
@@ -104,7 +57,6 @@ class PortKeeper(MemberKeeper):
         container may end at any moment then, so the store has to be sealed, or removed, before this returns.
         """
         atexit.unregister(self._on_exit)
-        self._keeping.pop(os.getpid(), None)
         was_seated, files, config = self._seat is not None, self.files, self._config
         self.close()
         deadline, asked = SystemClock.monotonic() + LEAVE_PATIENCE, None

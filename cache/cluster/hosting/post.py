@@ -6,6 +6,7 @@ import asyncio
 import math
 import os
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -67,6 +68,8 @@ class Post:
         own = summary or Summary.of(config)
         self.card = Card(secrets.token_hex(8), os.getpid(), own, is_supervised=summary is None)
         self._has_lock = lock is not None
+        self.has_clients: Callable[[], bool] = bool
+        """Returns whether a client is connected to the Redis port of its node."""
 
     @property
     def is_lost(self) -> bool:
@@ -85,7 +88,8 @@ class Post:
         if config.is_one_host:
             from cache.ports.host import PortsPart  # noqa: PLC0415  # It lies above this layer.
 
-            node = Node(part=PortsPart(config, self.files, lambda: self.tell_serving(node)))
+            ports = PortsPart(config, self.files, lambda: self.tell_serving(node))
+            node, self.has_clients = Node(part=ports), ports.has_clients
             return node
         dumps = None
         if isinstance(siblings := config.discovery, Siblings):
@@ -98,7 +102,8 @@ class Post:
             _end_one_host(siblings, config)
             config = await _settings_of_siblings(siblings, config)
         config = config.with_changes(host=config.host or host_label())
-        node = Node(part=HostMember(config, place=self.files.place, dumps=dumps))
+        member = HostMember(config, place=self.files.place, dumps=dumps)
+        node, self.has_clients = Node(part=member), member.has_clients
         local = format_address(local_host_of(config.bind), parse_address(config.bind)[1])
         address, votes = reachable(config.bind, config.advertise), bool(config.consistent.votes)
         self.tell(member=node.id, address=address, local=local, votes=votes)

@@ -1,4 +1,4 @@
-"""The life of a member that a worker has started: it serves while its host has workers."""
+"""The life of a member that a worker has started: it serves while its host has workers or Redis clients."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class _Member:
         while not serving.done() and not post.is_lost and now() < self._ends_at:
             if post.files.must_retire(post.card):
                 return True
-            if post.files.has_workers():
+            if post.files.has_workers() or (self._linger and post.has_clients()):
                 seen_at = now()
             elif now() - seen_at >= self._linger:
                 break

@@ -37,6 +37,10 @@ class HostMember(MemberPart):
                 stamp = max(stamp + 1, time.time_ns())
                 recent.append((stamp, type(event).__name__, msgspec.msgpack.encode(event)))
 
+    def has_clients(self) -> bool:
+        """Return whether a client is connected to the Redis port."""
+        return self._built is not None and self._built.ports.has_clients()
+
     def inspect(self, what: str) -> Any:  # Any: MessagePack values
         """See `Node.inspect`."""
         if not what.startswith(PREFIX):

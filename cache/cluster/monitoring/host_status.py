@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakKeyDictionary
 
 from cache.cluster.discovery.siblings import Siblings
+from cache.cluster.hosting.files import MemberFiles
 from cache.cluster.ids import STORE, Address
 from cache.cluster.monitoring.census import Census, take_census
 from cache.cluster.monitoring.entries import EntryFinder, KeyPlace
@@ -112,10 +113,18 @@ class HostReporter:
             "store": store_status(store, census, self._host.config),
             "workers": workers_of(store),
             "members": [self._member()],
-            "cluster": _alone([store.files.header.numbers[LIFE]] * has_store),
+            "cluster": _alone([store.files.header.numbers[LIFE]] * has_store, self._closed_ports()),
             "groups": {},
             "events": [began] * has_store,
         }
+
+    def _closed_ports(self) -> list[str]:
+        place = self._store.place
+        card = place and MemberFiles(place.of_ports()).running_card()
+        if not card or card.state != "serving":
+            return []
+        addresses = {"resp_bind": card.resp_address, "http_bind": card.http_address}
+        return [name for name in addresses if name in card.summary.stated and not addresses[name]]
 
     def _brief(self) -> dict[str, object]:
         store = store_status(self._store, self._census(), self._host.config)
@@ -192,12 +201,14 @@ class HostReporter:
         return 0.0 if files.is_closed else max(0.0, self._store.now() - files.header.times[BORN_AT])
 
 
-def _alone(births: list[int]) -> ClusterStatus:
+def _alone(births: list[int], closed_ports: list[str]) -> ClusterStatus:
     return {
         "is_one_host": True,
         "births": births,
         "admit": "all",
         "refusal": None,
+        "closed_ports": closed_ports,
+        "redis_move": None,
         "absent_voters": [],
         "member_quorum": 1,
         "min_members": 1,

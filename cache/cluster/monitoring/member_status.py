@@ -38,6 +38,7 @@ from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
 from cache.store.addresses import partition_of
 from cache.store.policies import HIDDEN
+from cache.upgrades.redis_databases import refusal_of
 
 
 class Monitoring:
@@ -215,6 +216,10 @@ class Monitoring:
             "wanted": table.replica_count,
             "possible": possible,
             "missing": sum(max(0, possible - count) for count in held),
+            "closed_ports": [],
+            "redis_move": (bool(why := refusal_of(table)), str(why or ""))
+            if table.has_strays
+            else None,
             "unheld": held.count(0),
             "unfinished": unfinished,
             "dropped": self._history.dropped(),

@@ -50,6 +50,17 @@ def outages(picture: Picture) -> Iterator[Json]:
             f"{holders} data, and min_members is {wanted}. Calls work, but `cache ready` fails."
         )
         yield problem("act", "Too few members to be ready.", detail, start)
+    for name in cluster["closed_ports"]:
+        title, detail = (
+            f"Another program has the address of {name}.",
+            "Its clients reach that program.",
+        )
+        yield problem("act", title, detail, "End it. The port then opens by itself.")
+    if (move := cluster["redis_move"]) and move[0]:
+        yield problem("act", "The Redis databases do not fit.", "Their calls fail.", f"{move[1]}.")
+    elif move:
+        detail = "Each now lies whole on its hosts. Its calls wait or fail until it has moved."
+        yield problem("wait", "The Redis databases are being moved.", detail, "Nothing to do.")
     hosts = picture.hosts.values()
     if names := listed([one["readings"]["name"] for one in hosts if one["store"]["is_full"]]):
         detail = "Eviction frees too little, so writes that need more memory fail."

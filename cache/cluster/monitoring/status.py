@@ -132,6 +132,8 @@ class StoreStatus(TypedDict):
     """Empty if it is in a process's memory, or no call has begun it yet."""
     memory: Count
     memory_limit: Count | None
+    counted: Count
+    """The bytes that count towards the limit, with the unused parts of the files."""
     is_full: bool
     entries: Count
     evicted: Count
@@ -185,6 +187,10 @@ class ClusterStatus(TypedDict):
     admit: str
     refusal: str | None
     """Why the member rejects every call."""
+    closed_ports: list[str]
+    """The settings whose addresses another program has."""
+    redis_move: tuple[bool, str] | None
+    """While the Redis databases of an older release do not serve: whether their move is refused, and why."""
     absent_voters: list[str]
     """The addresses that have a vote, and no running member."""
     member_quorum: Count

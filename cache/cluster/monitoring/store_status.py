@@ -29,7 +29,12 @@ def store_status(store: Store, census: Census, config: ClusterConfig) -> StoreSt
         "folder": "" if files.life is None or files.is_closed else str(files.life.home),
         "memory": census.bytes,
         "memory_limit": limit,
-        "is_full": limit is not None and census.pinned > PINNED_SHARE_FULL * limit,
+        "is_full": limit is not None
+        and (
+            max(census.pinned, sum(files.header.pinned)) > PINNED_SHARE_FULL * limit
+            or bool(files.settings.full_partitions)
+        ),
+        "counted": max(census.bytes, sum(files.header.used)),
         "entries": total.totals.entries,
         "evicted": total.totals.evicted,
         "expired": total.totals.expired,

@@ -40,12 +40,23 @@ def budget_of(table: Table, member: MemberId) -> int | None:
     return int(len(owned) * each + sum(aside.get(one, 0) for one in owned)) or None
 
 
-def _set_aside(table: Table, limits: Mapping[MemberId, int]) -> dict[int, int]:
+def full_partitions(table: Table) -> frozenset[int]:
+    """Return the partitions whose databases must not grow, because one of their holders is full."""
+    aside = _set_aside(table, {one: entry.limit for one, entry in table.present.items()})
+    return frozenset(at for at, size in _stated(table).items() if aside[at] < size)
+
+
+def _stated(table: Table) -> dict[int, int]:
     sizes: dict[int, int] = {}
     for entry in table.present.values():
         for partition, size in entry.databases:
             if partition < len(table.assignments):
                 sizes[partition] = max(size, sizes.get(partition, 0))
+    return sizes
+
+
+def _set_aside(table: Table, limits: Mapping[MemberId, int]) -> dict[int, int]:
+    sizes = _stated(table)
     wanted: Counter[MemberId] = Counter()
     for partition, size in sizes.items():
         wanted.update(dict.fromkeys(table.assignments[partition].holders, size))

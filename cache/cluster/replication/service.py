@@ -12,7 +12,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.placement.budgets import Sizes, budget_of, sizes_to_state
+from cache.cluster.placement.budgets import Sizes, budget_of, full_partitions, sizes_to_state
 from cache.cluster.placement.messages import Report
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table
@@ -161,6 +161,7 @@ class Replication:
     def _share_limit(self, table: Table) -> None:
         settings = self._member_store.store.files.settings
         settings.budget = budget_of(table, self._placement.member)
+        settings.full_partitions, settings.is_gathering = full_partitions(table), table.has_strays
         settings.share = len(self.owner.partitions) / len(table.assignments)
         if any(entry.databases for entry in table.present.values()):
             self._start("shrink", self._shrink)
@@ -183,13 +184,9 @@ class Replication:
                 await asyncio.sleep(0)
 
     def _measure_databases(self) -> None:
-        """Ask for a round if the table no longer has about their sizes."""
         with suppress(CacheError):
             limit = self._member_store.store.files.settings.limit
             self._databases = sizes_to_state(self._databases, self.replicas.database_bytes(), limit)
-        entry = self._placement.table.present.get(self._placement.member)
-        if entry is not None and entry.databases != self._databases:
-            self._placement.ask_for_round()
 
     def on_leases(self) -> None:
         """Publish until when each partition may be served, and read no copy under an earlier table."""
@@ -208,6 +205,9 @@ class Replication:
             self._placement.ask_for_round()
         if self._member_store.databases:
             self._measure_databases()
+            entry = self._placement.table.present.get(self._placement.member)
+            if entry is not None and entry.databases != self._databases:
+                self._placement.ask_for_round()
         if now - self._swept_at > SWEEP_SECONDS:
             self._swept_at, store_now = now, self._member_store.store.now()
             for replica in self.replicas.held.values():
@@ -221,6 +221,7 @@ class Replication:
     def add_news(self, report: Report) -> Report:
         """Return a report with the progress of the replicas."""
         owner = self.owner
+        self._measure_databases()
         return replace(
             report,
             entry=replace(report.entry, databases=self._databases),

@@ -171,6 +171,12 @@ class ReadNotDue(LongQuery[Page], frozen=True):
             "state = 'waiting' AND task = ? AND (due IS NULL OR due > ?) ORDER BY seq LIMIT ?",
             (self.task, tables.now, min(self.waiting, SAMPLE)),
         )
+        if self.waiting > SAMPLE:  # Runs with a long delay must not hide those that are retried.
+            soonest = tables.runs(
+                "state = 'waiting' AND task = ? AND due + 0 > ? ORDER BY due + 0 LIMIT ?",
+                (self.task, tables.now, SAMPLE),
+            )
+            runs = list({run.seq: run for run in runs + soonest}.values())
         return Page(runs, tables.workers(), tables.now)
 
 

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from msgspec import Struct
 
-from cache.errors import CodecError, RemoteProtocolError, WrongTypeError
+from cache.errors import CodecError, OverloadedError, RemoteProtocolError, WrongTypeError
 from cache.features.collections.rows import CollectionRows
 from cache.features.redis.replies import CommandError
 from cache.features.redis.values import WRONG_TYPE, text_of, to_key
@@ -23,6 +23,7 @@ C = TypeVar("C", bound=CollectionRows)
 WORK_BYTES_MAX: Final = 256 << 20
 """Bytes of values that one transaction may handle, because it cannot be interrupted."""
 
+OOM: Final = "OOM"
 TOO_LONG: Final = "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
 
 
@@ -55,6 +56,8 @@ class Database:
         self.published: list[tuple[bytes, bytes]] = []
         """The channels and messages that scripts publish after the commit."""
         self.script_seconds = 0.0
+        self.is_pipeline = self.is_full = False
+        """Whether a command that adds data is refused. As in Redis, a first write lets the others pass."""
         self.idle_seconds = math.inf
         """A use renews an entry that has no more than this left of its idle time, unless it is infinite."""
         self.locate = locate_in_cluster if self.is_replicated else locate
@@ -99,6 +102,14 @@ class Database:
         """Remove whatever a key holds, and return an empty collection in its place."""
         self.remove(key)
         return self.open(kind, key)
+
+    def require_room(self) -> None:
+        """Undo the transaction if it `is_full`."""
+        if self.is_full:
+            raise OverloadedError(
+                f"{OOM} command not allowed: the Redis databases fill their share of the memory limit,"
+                " and are not evicted; delete keys, raise limits.memory_bytes_max, or give one max_bytes"
+            )
 
     def seed(self) -> int:
         """Return a new seed for a random choice."""

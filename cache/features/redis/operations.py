@@ -42,6 +42,7 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
         db = Database(rows, now, self.at, self.context)
         if self.writes and rows.settings.has_rules:
             db.idle_seconds = rows.settings.rules(db.name).max_idle
+        db.is_pipeline, db.is_full = self.is_pipeline, self.writes and not rows.has_room()
         outcome = self.run_on(db)
         if outcome is not None and db.is_replicated and len(self.commands) > 1:
             size = rows.written + size_bytes([*outcome.replies])
@@ -56,6 +57,7 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
                 return None
         pairs = [words[1:] for words in self.commands if len(words) == 3 and words[0] in _SET]
         if len(pairs) == len(self.commands) > 1 and self.writes:
+            db.require_room()
             db.put_all(pairs)
             return CommandResults([_OK] * len(pairs), [])
         replies: list[bytes | int] = []

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import hmac
+import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.transport.backlog import Backlog
+from cache.errors import CacheError
+from cache.features.redis.arguments import DATABASES
 from cache.features.redis.replies import RESP2
 from cache.ports.redis.channels import Channels, Listening
 from cache.ports.redis.parser import RequestLimits
@@ -26,6 +30,8 @@ logger = GuardedLogger(__name__)
 
 MAP_NAME: Final = "resp:{}"
 """Name of the map that holds a database."""
+
+PURGE_INTERVAL: Final = 1.0
 
 LOGIN_ARGUMENTS_MAX: Final = 10
 LOGIN_BYTES_MAX: Final = 16 * 1024
@@ -78,6 +84,7 @@ class Shared:
         """The scripts by digest, from the one that was used longest ago."""
         self.address = ""
         self.is_closed = False
+        self._purges_at = -math.inf
         limits = config.limits
         self.limits = RequestLimits(
             arguments_max=limits.resp_arguments_max,
@@ -92,6 +99,14 @@ class Shared:
         )
         self.maps: dict[int, Cache[Any]] = {}  # Any: values of all types
         """The maps of the databases that clients have used on this member."""
+
+    async def purge_expired(self) -> None:
+        """Free the memory of expired keys now and then. Writers do that, but a full store has none."""
+        if (now := self.clock.monotonic()) >= self._purges_at:
+            self._purges_at = now + PURGE_INTERVAL
+            with suppress(CacheError):
+                for database in range(DATABASES):
+                    await self.map(database).size()
 
     def map(self, database: int) -> Cache[Any]:
         """Return the map of a database."""

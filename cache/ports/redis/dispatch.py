@@ -15,10 +15,12 @@ from cache.errors import (
     CodecError,
     IndeterminateError,
     NoQuorumError,
+    OverloadedError,
     RejectedError,
     WrongTypeError,
 )
 from cache.features.redis.command import find
+from cache.features.redis.database import OOM
 from cache.features.redis.replies import RESP2, CommandError, ErrorReply, Reply
 from cache.features.redis.values import WRONG_TYPE
 from cache.ports.redis.client import Client
@@ -28,7 +30,6 @@ from cache.ports.redis.commands.transactions import enqueue, run_alone
 from cache.ports.redis.running import Commands
 from cache.ports.redis.transaction import Transaction
 from cache.runtime.logs import GuardedLogger
-from cache.store.large_values import DRAFT_BYTES
 
 logger = GuardedLogger(__name__)
 
@@ -105,12 +106,11 @@ def execute(
         if type(reply) is CoroutineType and command.name in ("exec", "mget"):
             return begin(client, reply)
         return reply
-    is_large_set = command.name == "set" and len(words[2]) >= DRAFT_BYTES
     is_backed = client.shared.keyspace.is_backed(client.map)
-    if following is not None and not (is_backed or is_large_set):
+    if following is not None and not is_backed:
         if commands := list(takewhile(_may_join, chain([words], following))):
             return Joining(commands)
-    if command.name == "set":
+    if command.name == "set" and is_backed:
         return begin(client, set_(client, words))
     return begin(client, run_alone(client, command, words))
 
@@ -178,6 +178,8 @@ def failure(error: Exception) -> ErrorReply:
             return ErrorReply(WRONG_TYPE)
         case NoQuorumError() | ClosedError():
             return ErrorReply(f"CLUSTERDOWN not applied: {error}")
+        case OverloadedError() if str(error).startswith(OOM):
+            return ErrorReply(str(error))
         case RejectedError():
             return ErrorReply(f"TRYAGAIN not applied: {error}")
         case IndeterminateError():

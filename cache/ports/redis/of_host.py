@@ -44,4 +44,6 @@ async def open_port(host: Host) -> OpenPort:
     def has_listeners() -> bool:
         return any(client.is_subscribed for client in shared.clients.values())
 
-    return OpenPort(await server.start(Address(host.config.resp_bind)), close, has_listeners)
+    return OpenPort(
+        await server.start(Address(host.config.resp_bind)), close, has_listeners, server.has_clients
+    )

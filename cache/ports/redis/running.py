@@ -10,7 +10,7 @@ from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
 from cache.api import Cache
-from cache.errors import CacheError, IndeterminateError
+from cache.errors import CacheError, IndeterminateError, OverloadedError
 from cache.features.redis.data.table import changes_rows, keys_of
 from cache.features.redis.database import Context
 from cache.features.redis.operations import (
@@ -61,7 +61,11 @@ async def run_encoded(
     operation = _operation(client, of, commands, watched or {}, is_pipeline=is_pipeline)
     if await client.shared.keyspace.has_store(of):
         return await _run_with_store(client, of, operation)
-    return await client.shared.keyspace.backend.run(operation)
+    try:
+        return await client.shared.keyspace.backend.run(operation)
+    except OverloadedError:
+        await client.shared.purge_expired()
+        raise
 
 
 def as_reply(result: bytes | int) -> Reply:

@@ -56,6 +56,10 @@ class RespServer:
         logger.info("resp.serving address=%s", bound)
         return bound
 
+    def has_clients(self) -> bool:
+        """Return whether a client has logged in, and is still connected."""
+        return any(one.authenticated for one in self._shared.clients.values())
+
     def _accept(self) -> RespConnection:
         return RespConnection(
             self._shared, self._scope, self._groups, next(self._numbers), self._connections

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from cache.features.redis.command import RespCommand
 from cache.features.redis.replies import ErrorReply
 
 
@@ -18,8 +19,10 @@ class Transaction:
     """Versions, by database and key."""
     on_rows: list[list[bytes]] = field(default_factory=list)
     """The commands that run atomically."""
-    commands: list[list[bytes] | ErrorReply | None] = field(default_factory=list)
-    """For each command: its words if the port answers it, its error, or None for the next of `on_rows`."""
+    commands: list[tuple[RespCommand, list[bytes]] | ErrorReply | None] = field(
+        default_factory=list
+    )
+    """For each command: its row and words, its error, or None for the next of `on_rows`."""
     key_count: int = 0
     word_count: int = 0
     size_bytes: int = 0

@@ -46,6 +46,10 @@ async def test_metrics_count_each_call_of_each_process_once(url):
         await shop.node.map("users").get("ada")
         await asyncio.to_thread(subprocess.run, [sys.executable, "-c", FORKING, url], check=True)
 
+        async def has_all():
+            return "map_misses_total users" in await scrape(address)
+
+        await eventually(has_all, within=10, what="the counts of an idle worker")
         readings = await scrape(address)
 
     counts = [readings[f"map_{name}_total shop"] for name in ("hits", "misses", "sets")]

@@ -5,7 +5,7 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import product
 from urllib.request import urlopen
 
@@ -150,7 +150,7 @@ def test_info_describes_the_store(client):
 
     assert (1, 1, 1) == (info["keyspace_hits"], info["keyspace_misses"], info["db0"]["keys"])
     assert 0 < info["used_memory"] < info["maxmemory"]
-    assert "allkeys-lru" == info["maxmemory_policy"]
+    assert "noeviction" == info["maxmemory_policy"]
 
 
 async def test_channels_are_the_topics_of_other_processes(url, served, port):
@@ -320,6 +320,7 @@ def test_another_program_on_the_port_is_logged_and_the_cache_goes_on(served, por
         shop.set("tea", 3)
         until(lambda: "ports.taken: resp_bind=" in caplog.text)
         assert 3 == shop.get("tea")
+        until(lambda: ["resp_bind"] == shop.cache.node.inspect("host")["cluster"]["closed_ports"])
 
         other.close()
 
@@ -338,3 +339,39 @@ def test_with_a_secret_the_port_is_open_only_by_name(url):
         redis.Redis("127.0.0.1", port) as client,
     ):
         assert client.set("tea", 1)
+
+
+def test_a_full_cache_keeps_a_database_and_a_full_database_refuses_more(served, port):
+    with (
+        cache.SyncCache.open(f"{served}&limits.memory_bytes_max=16MiB") as shop,
+        connect(port) as client,
+    ):
+        client.rpush("queue", "first", "second")
+        client.pipeline().sadd("index", "a").expire("index", 1000).execute()
+        for number in range(1500):
+            shop.set(number, bytes(20_000))
+        assert 2 == client.exists("queue", "index")
+
+        with pytest.raises(redis.OutOfMemoryError, match="memory_bytes_max"):  # noqa: PT012
+            for number in range(1500):
+                client.set(f"key{number}", bytes(20_000), ex=1000)
+
+        assert number + 2 == client.dbsize() > 300
+        assert [b"first", 1] == client.pipeline().lpop("queue").sadd("taken", "first").execute()
+        for key in client.keys("key*"):
+            client.pexpire(key, 1)
+
+        def has_room():
+            with suppress(redis.OutOfMemoryError):
+                return client.set("again", 1)
+
+        until(has_room)
+
+
+def test_a_database_with_a_policy_evicts(served, port):
+    maps = {"resp:0": cache.MapPolicy(max_entries=100)}
+    with cache.SyncCache.open(served, maps=maps), connect(port) as client:
+        for number in range(1000):
+            client.set(number, 1)
+
+        assert 50 < client.dbsize() < 150

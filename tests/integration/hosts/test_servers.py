@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing
 import pytest
 
 from cache import SyncCache
-from tests.integration.docs.documented import ROOT
 from tests.integration.host.test_servers import (
     CELERY_TASKS,
     DJANGO_SITE,
@@ -101,8 +100,14 @@ def test_a_server_starts_its_member_without_a_request_and_an_import_does_not(hos
             assert is_running(host.member())
 
 
-def test_the_documented_line_keeps_the_member_of_a_django_site_without_requests(host):
-    assert f"`{OPEN_AT_IMPORT}`" in (ROOT / "docs/several_hosts.md").read_text()
+def test_a_server_replaces_a_killed_member_without_a_request(host):
+    with ExitStack() as stack:
+        site = site_of(host, stack, OPEN_AT_IMPORT)
+        with site.served_by(GUNICORN):
+            host.member(other_than=host.kill_member())
+
+
+def test_an_opening_at_import_keeps_the_member_of_a_django_site_without_requests(host):
     with ExitStack() as stack:
         site = site_of(host, stack, OPEN_AT_IMPORT)
         with site.served_by(GUNICORN) as master:

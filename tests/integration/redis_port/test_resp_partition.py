@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from random import Random
 
 import pytest
+from xxhash import xxh3_64_intdigest
 
-from cache.cluster import LimitsConfig
+from cache.cluster import LimitsConfig, Node
+from cache.store.addresses import partition_of
+from cache.store.changes import EntryChange
 from cache.testing import TestCluster, cluster_test, run_cluster
+from cache.values.codec import encode_key, encode_value
 from tests.integration.redis_port.test_resp_transactions import Session, roles
 from tests.support.inside import node_of, run_on
 
@@ -97,3 +102,58 @@ def test_a_database_is_copied_while_it_serves(seed: int) -> None:
         patch.setattr("cache.cluster.replication.replicas.DATABASE_LOG_BYTES", 0)
         patch.setattr("cache.cluster.replication.replicas.LOG_BYTES", 0)
         run_cluster(scenario, size=3, partition_count=8, seed=seed, data_dir="/data")
+
+
+@pytest.mark.sim
+@pytest.mark.parametrize(("count", "fits"), [(500, True), (1300, True), (3000, False)])
+def test_a_spread_database_is_gathered_whole_or_refused(count: int, fits: bool) -> None:
+    """The keys get the addresses that c91d1159 gave them."""
+    seed, value = xxh3_64_intdigest(b"resp:0"), encode_value(VALUE.encode())
+    keys = [encode_key(str(number)) for number in range(count)]
+    rows = [
+        EntryChange("resp:0", key, xxh3_64_intdigest(key, seed) >> 20, value, math.inf, math.inf, 1)
+        for key in keys
+    ]
+
+    async def spread(node: Node) -> None:
+        services = node._part.services
+        held = node.partition_table().held_by(node.id)
+        services.replication.replicas.take(
+            one for one in rows if partition_of(one.spot, 32) in held
+        )
+        services.gathering._survey()  # A start does this only for a store with files.
+
+    async def scenario(cluster: TestCluster) -> None:
+        for index in range(3):
+            await cluster.member(index).run(spread)
+        await cluster.sleep(15)
+
+        size = await Session(cluster, 1).ask("DBSIZE")
+        overview = await cluster.member(0).run(lambda node: node._part.observer().overview())
+
+        titles = [one["title"] for one in overview["problems"]]
+        if fits:
+            assert (count, []) == (size, titles)
+        else:
+            assert "memory_bytes_max=" in size.text
+            assert "The Redis databases do not fit." in titles
+
+    run_cluster(scenario, size=3, partition_count=32, limits=LimitsConfig(memory_bytes_max=LIMIT))
+
+
+@cluster_test(
+    "simulated", size=1, limits=LimitsConfig(memory_bytes_max=2 * LIMIT), partition_count=1
+)
+async def test_a_database_that_fills_its_smallest_holder_refuses_more(cluster: TestCluster) -> None:
+    await cluster.add_member(limits=LimitsConfig(memory_bytes_max=LIMIT))
+    await cluster.wait_for_convergence()
+    session, count = Session(cluster, 0), 0
+    while b"OK" == (
+        reply := await session.ask("MSET" + "".join(f" {count + n} {VALUE}" for n in range(20)))
+    ):
+        count += 20
+        await cluster.sleep(0.1)
+
+    assert reply.text.startswith("OOM")
+    assert 1500 < count == await session.ask("DBSIZE")
+    assert await held_bytes(cluster, 1) < LIMIT

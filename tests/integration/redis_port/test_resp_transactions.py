@@ -207,7 +207,7 @@ async def test_info_counts_hits_misses_and_evictions(cluster: TestCluster) -> No
         await session.ask(f"SELECT {key % 2}; SET {key} 1; GET {key}; MGET {key} absent")
     before = await session.ask("INFO stats")
     for key in range(40):
-        await session.ask(f"SET {key} {'x' * 50_000}")
+        await cluster.member(0).map("pages").set(key, "x" * 50_000)
     after = await session.ask("INFO stats")
 
     assert b"keyspace_hits:16\r\nkeyspace_misses:8\r\n" in before
@@ -343,3 +343,36 @@ async def test_a_set_in_a_transaction_removes_the_tags(cluster: TestCluster) -> 
     await Session(cluster, 0).ask("MULTI; MSET a 2; EXEC")
 
     assert 0 == await run_on(cluster, 0, lambda: shared.invalidate_tags("old"))
+
+
+@cluster_test("simulated", size=3, partition_count=8)
+async def test_mget_never_sees_half_of_an_mset(cluster: TestCluster) -> None:
+    """The reader has a copy of one key, and must fetch the other."""
+    owner, _, third = await roles(cluster)
+    writer, reader = Session(cluster, owner), Session(cluster, third)
+
+    async def after(seconds: float, session: Session, line: str) -> Any:
+        await cluster.sleep(seconds)
+        return await session.ask(line)
+
+    for n in range(40):
+        await writer.ask(f"MSET a{n} old b{n} old")
+        await after(0.05, reader, f"GET a{n}; GET a{n}; GET a{n}")
+
+        _, (one, other) = await asyncio.gather(
+            after(0.002, writer, f"MSET a{n} new b{n} new"),
+            after(0.001 + n * 0.00005, reader, f"MGET a{n} b{n}"),
+        )
+
+        assert one == other
+
+
+@cluster_test("simulated", size=1)
+async def test_a_transaction_counts_no_expired_key_and_takes_the_ports_commands(
+    cluster: TestCluster,
+) -> None:
+    session = Session(cluster, 0)
+    await session.ask("SET a 1 PX 10; SET b 1 PX 10; SET b 2; SET c 1 EX 100")
+    await cluster.sleep(0.02)
+
+    assert [2, OK, 0] == await session.ask("MULTI; DBSIZE; CLIENT SETNAME x; PUBSUB NUMPAT; EXEC")

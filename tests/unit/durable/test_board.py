@@ -297,6 +297,26 @@ def test_runs_that_wait_for_their_next_try_are_not_as_planned(app):
     simulate(app, scenario)
 
 
+def test_retries_behind_many_delayed_runs_and_a_crashing_singleton_are_problems(app):
+    @app.task(retries=5, backoff=600)
+    async def fetch() -> None:
+        raise OSError("down")
+
+    @app.singleton
+    async def feed() -> None:
+        raise OSError("down")
+
+    async def scenario():
+        await asyncio.gather(*(fetch.options(delay="7d").submit() for _ in range(1000)))
+        await fetch.submit()
+        await wait(10)
+
+        expected = ["Every run of fetch fails.", "The singleton feed has restarted after an error."]
+        assert expected == await titles(app)
+
+    simulate(app, scenario)
+
+
 def test_a_schedule_whose_ticks_fail_is_a_problem(app):
     @app.cron("* * * * *", retries=0)
     async def report(tick: Tick) -> None:

@@ -135,6 +135,10 @@ def apply(
             raise CommandError(f"ERR '{row.name}' cannot run in a transaction")
         if not may_write and "readonly" not in row.flags:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+        if db.is_full and "write" in row.flags:
+            if "denyoom" in row.flags:
+                db.require_room()
+            db.is_full = db.is_pipeline
         return row.apply(db, [words[0].lower(), *words[1:]])
     except CommandError as error:
         return ErrorReply(str(error))

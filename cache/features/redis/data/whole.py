@@ -23,13 +23,13 @@ WHOLE: Final = CommandGroup("generic")
 PAGE: Final = 4096
 KEY_BYTES: Final = 1024
 """A key takes as long as that many bytes take to copy."""
-CLUSTER_KEY_BYTES: Final = 8 * KEY_BYTES
-"""A member has less time, because it must renew its lease."""
+REMOVAL_BYTES: Final = 31 * KEY_BYTES
+"""The same for its removal by a member. That has less time, because it must renew its lease."""
 
 
 def _page(db: Database, after: int, count: int) -> tuple[list[bytes], int | None]:
     page, rest = db.rows.keys(db.name, after, count, b"", db.now)
-    db.charge((CLUSTER_KEY_BYTES if db.is_replicated else KEY_BYTES) * len(page))
+    db.charge(KEY_BYTES * len(page))
     return page, rest
 
 
@@ -53,9 +53,7 @@ def keys(db: Database, words: list[bytes]) -> Reply:
 @WHOLE.read("dbsize", 1, "1.0.0", keys=NO_KEYS)
 def dbsize(db: Database, words: list[bytes]) -> Reply:
     """Count the keys."""
-    if db.rows.first_due() > db.now:
-        return db.rows.totals_of(db.name).entries
-    return sum(1 for _ in _encoded_keys(db))
+    return db.rows.totals_of(db.name).entries - db.rows.count_expired(db.name, db.now)
 
 
 @WHOLE.read("randomkey", 1, "1.0.0", keys=NO_KEYS)
@@ -83,7 +81,9 @@ def scan(db: Database, words: list[bytes]) -> Reply:
 def flushdb(db: Database, words: list[bytes]) -> Reply:
     """Empty the database."""
     check_flush(words)
-    for key in list(_encoded_keys(db)):
+    found = list(_encoded_keys(db))
+    db.charge(REMOVAL_BYTES * len(found) * db.is_replicated)
+    for key in found:
         db.rows.remove(db.locate(db.name, key), db.now)
     db.rows.end_loads(db.name, b"")
     return OK

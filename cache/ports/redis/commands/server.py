@@ -144,7 +144,7 @@ def _settings(client: Client) -> dict[bytes, bytes]:
         b"hash-max-listpack-entries": b"0",  # No hash is packed.
         b"maxclients": b"%d" % limits.resp_clients_max,
         b"maxmemory": b"%d" % memory,
-        b"maxmemory-policy": b"allkeys-lru",
+        b"maxmemory-policy": b"noeviction",
         b"notify-keyspace-events": b"",
         b"proto-max-bulk-len": b"%d" % limits.value_bytes_max,
         b"save": b"",

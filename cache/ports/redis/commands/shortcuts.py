@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from cache.errors import CacheError
+from cache.errors import CacheError, WrongTypeError
 from cache.features.redis.arguments import PLAIN, SetOptions, copy_options, set_options, timeout_of
 from cache.features.redis.command import CommandHandler, RespCommand
 from cache.features.redis.data import streams
@@ -69,7 +69,7 @@ def _shown(value: object) -> Reply:
 
 
 async def set_(client: Client, words: list[bytes]) -> Reply:
-    """SET key value [option…]; a plain one takes the map's own path for writes, which is one statement."""
+    """SET key value [option…]; in a database with a store, a plain one need not load the row."""
     options = set_options(words[3:], client.shared.keyspace.backend.wall()) if words[3:] else PLAIN
     if options != SetOptions(ttl=options.ttl) or (options.ttl is not None and options.ttl <= 0):
         return await run_alone(client, _ROWS["set"], words)
@@ -78,9 +78,20 @@ async def set_(client: Client, words: list[bytes]) -> Reply:
 
 
 async def mget(client: Client, words: list[bytes]) -> Reply:
-    """MGET key…; takes the map's own path for reads, which asks each member once."""
-    keys = [to_key(raw) for raw in words[1:]]
-    found = await client.map.get_many(dict.fromkeys(keys))
+    """MGET key…; takes the map's own path for reads if all values are at hand, or there is a store.
+
+    Otherwise a write could come between those at hand and the others.
+    """
+    keys, of = [to_key(raw) for raw in words[1:]], client.map
+    if await client.shared.keyspace.has_store(of):
+        found = await of.get_many(dict.fromkeys(keys))
+    else:
+        try:
+            found = {key: of._read_here(key, None) for key in dict.fromkeys(keys)}
+        except WrongTypeError:
+            found = {"": UNKNOWN}
+        if any(value is UNKNOWN for value in found.values()):
+            return await run_alone(client, _ROWS["mget"], words)
     # A repeated key must not copy its value, because the reply's size is checked later.
     texts = {key: as_text(value) for key, value in found.items()}
     return [texts.get(key) for key in keys]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine
 from functools import partial
 from typing import Any, Final
 
 from cache.errors import CacheError, IndeterminateError
-from cache.features.redis.command import ALL_KEYS, CommandHandler, RespCommand, command
+from cache.features.redis.command import ALL_KEYS, RespCommand, command
 from cache.features.redis.data.keys import ONE_DATABASE
 from cache.features.redis.data.table import ON_ALL_KEYS
 from cache.features.redis.replies import (
@@ -21,12 +21,12 @@ from cache.features.redis.replies import (
     size_bytes,
 )
 from cache.ports.redis.client import Client
-from cache.ports.redis.commands import connection, pubsub, scripts, server
+from cache.ports.redis.commands import scripts
 from cache.ports.redis.parser import ARGUMENT_OVERHEAD
 from cache.ports.redis.running import run_commands, run_for_each
 from cache.ports.redis.transaction import Transaction
 
-KEYS_MAX: Final = 16_384
+KEYS_MAX: Final = 8192
 """Keys that a transaction may name in a cluster. Their owner must not be busy for the length of its lease."""
 
 WORDS_MAX: Final = 250_000
@@ -37,14 +37,21 @@ DIVISIBLE: Final = ("del", "exists", "mset", "touch", "unlink")
 
 QUEUED: Final = SimpleString(b"QUEUED")
 
-_WITHOUT_KEYS: Final[Mapping[bytes, CommandHandler]] = {
-    b"echo": connection.echo,
-    b"info": server.info,
-    b"ping": connection.ping,
-    b"publish": pubsub.publish,
-    b"time": server.time,
-    b"unwatch": lambda client, words: OK,
-}
+_WITHOUT_KEYS: Final = frozenset(
+    {
+        "client",
+        "command",
+        "config",
+        "echo",
+        "info",
+        "ping",
+        "publish",
+        "pubsub",
+        "script",
+        "time",
+        "unwatch",
+    }
+)
 """The commands without keys that a transaction may contain. They run after the commit."""
 
 
@@ -95,7 +102,7 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
     """
     if not (transaction := client.transaction).is_rejected:
         row = ON_ALL_KEYS.get(words[0].lower(), row)
-        if row.apply is None and words[0].lower() not in _WITHOUT_KEYS:
+        if row.apply is None and row.name.partition("|")[0] not in _WITHOUT_KEYS:
             raise CommandError(
                 f"ERR '{row.name}' cannot be in a transaction; send it outside MULTI"
             )
@@ -108,7 +115,7 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
             transaction.commands.append(ErrorReply(str(error)))
             return QUEUED
         transaction.size_bytes += len(words[1]) if row.group == "scripting" else 0
-        transaction.commands.append(None if row.apply else words)
+        transaction.commands.append(None if row.apply else (row, words))
         if row.apply:
             transaction.on_rows.append(words)
             transaction.key_count += len(row.keys_of(words))
@@ -193,18 +200,19 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
         return None
     replies, results, size = list[Reply](), iter(on_rows), size_bytes([])
     for one in transaction.commands:
-        if isinstance(one, list):
-            replies.append(await _run_without_keys(client, one))
+        if isinstance(one, tuple):
+            replies.append(await _run_without_keys(client, *one))
         else:
             replies.append(one or next(results))
         _check_reply(client, size := size + size_bytes(replies[-1]))
     return replies
 
 
-async def _run_without_keys(client: Client, words: list[bytes]) -> Reply:
+async def _run_without_keys(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+    assert row.handler is not None
     await asyncio.sleep(0)  # The previous `PUBLISH` may have served many subscribers.
     try:
-        return await _finish(_WITHOUT_KEYS[words[0].lower()](client, words))
+        return await _finish(row.handler(client, words))
     except CommandError as error:
         return ErrorReply(str(error))
     except IndeterminateError:

@@ -279,7 +279,8 @@ async def test_a_stranger_may_send_few_bytes() -> None:
 
 
 async def test_mget_converts_the_value_of_a_repeated_key_once() -> None:
-    client = Mock(map=Mock(get_many=AsyncMock(return_value={"k": "text"})))
+    client = Mock(map=Mock(_read_here=Mock(return_value="text")))
+    client.shared.keyspace.has_store = AsyncMock(return_value=False)
 
     reply = await mget(client, [b"MGET", b"k", b"k"])
 
