@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from msgspec.structs import replace
 
-from cache.cluster.placement.budgets import DATABASES_SHARE
-from cache.cluster.placement.table import Table
+from cache.cluster.calls.backend import ClusterBackend
+from cache.cluster.placement.service import Placement
+from cache.cluster.replication.service import Replication
 from cache.errors import CacheError, ConfigError
 from cache.features.stores.operations import PENDING
 from cache.runtime.asyncio_cleanup import time_limit
@@ -34,11 +34,7 @@ from cache.store.eviction import Purge
 from cache.store.member_rows import MemberRows
 from cache.store.operation import Operation
 from cache.store.rows import Rows
-
-if TYPE_CHECKING:
-    from cache.cluster.calls.backend import ClusterBackend
-    from cache.cluster.placement.service import Placement
-    from cache.cluster.replication.service import Replication
+from cache.upgrades.gather import Gather, refusal_of
 
 logger = GuardedLogger(__name__)
 
@@ -47,18 +43,6 @@ LOOK_INTERVAL: Final = 0.2
 
 START_PATIENCE: Final = 20.0
 """Seconds for which a start waits. The rest of the cache then serves beside the move."""
-
-
-class Gather(Operation[None], frozen=True):
-    """Stores keys of one database at their new addresses."""
-
-    changes: list[EntryChange | ItemsChange]
-
-    def others(self) -> Sequence[At]:
-        return [(one.name, one.key, one.spot) for one in self.changes]
-
-    def apply(self, rows: Rows, now: float) -> None:
-        cast(MemberRows, rows).take(self.changes, now, is_copy=False)
 
 
 class _Survey(Operation[tuple[dict[str, int], set[int], bool]], frozen=True):
@@ -95,24 +79,6 @@ class _ListStrays(Operation[list[Mark]], frozen=True):
             own.entry_marks(name, self.partition, PAGE, has_slot=False) for name in own.databases()
         )
         return next(filter(None, pages), [])
-
-
-def refusal_of(table: Table) -> ConfigError | None:
-    """Return why the databases stay as they are, or None if each fits the members that will have it."""
-    copies, wanted = min(table.replica_count, len(table.data_members)) or 1, Counter[str]()
-    for entry in table.present.values():
-        for name, size in entry.strays:
-            home = partition_of(locate_in_cluster(name, b"")[2], len(table.assignments))
-            wanted.update(dict.fromkeys(table.assignments[home].holders, size // copies))
-    for member, entry in table.present.items():
-        if wanted[member] > DATABASES_SHARE * entry.limit:
-            needed = int(wanted[member] / DATABASES_SHARE * 1.1) >> 20
-            return ConfigError(
-                f"a Redis database now lies whole on each of its hosts, and the stored ones do not fit"
-                f" {entry.address}; they are kept, so restart the members with"
-                f" limits.memory_bytes_max={needed + 1}MiB or more"
-            )
-    return None
 
 
 class Gathering:

@@ -43,7 +43,6 @@ UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
         "cache.durable.databases.raft.board",
     ): "a member loads jobs on first use",
     ("cache.cluster.work_link", "cache.durable.databases.raft.leader"): "so does a leader",
-    ("cache.backends.host", "cache.ports.roles"): "only a URL with a port loads the ports",
 }
 """Imports that may close a circle, each with its reason."""
 
@@ -156,7 +155,6 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
     "cache.cluster.client.endpoint": "one task closes the scope when its loop ends",
     "cache.runtime.background": "a call belongs to its waiting thread; the end of the loop ends them all",
     "cache.features.drivers": "`Tasks` owns the tasks of a backend, which has no single loop",
-    "cache.ports.roles": "the roles' thread waits for its tasks, and any thread may cancel them",
     "cache.cluster.consistent.host_log": "one task closes the scope, because no member does",
     "cache.durable.databases.postgres.watch": "a call outlives its cancelled caller; close() waits",
     "cache.runtime.shared_call": "the last caller to leave cancels the run",
@@ -167,7 +165,7 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
 
 RECEIVE_THEIR_MAKER: Final[Mapping[str, str]] = {
     "cache.api": "a pipeline queues the calls of its cache",
-    "cache.backends.host": "the node and the roles are views of their host",
+    "cache.backends.host": "the node is a view of its host",
     "cache.cluster.node": "`setup` gets the node that has made a host or a worker",
     "cache.cluster.private_member": "its backend starts it",
     "cache.cluster.work_link": "the page on jobs is an app of that link",
@@ -188,6 +186,7 @@ VAGUE_OPENING: Final = re.compile(r"(What|Who|Whoever|Of|As)\b")
 FUNCTION_LINES_MAX: Final = 60
 
 SLEEPING_TESTS: Final[Mapping[str, str]] = {
+    "tests.integration.others.drivers.users.rounds": "nine loads share the processor",
     "tests.unit.testing": "a sleep in the simulator is virtual, and the subject",
     "tests.integration.durable": "`until` polls other processes; a task's effect takes real time",
     "tests.integration.contract.features.conftest": "`until` polls other processes",

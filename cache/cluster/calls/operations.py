@@ -19,7 +19,7 @@ from cache.features.topics import plain, reliable
 from cache.store import eviction
 from cache.store.operation import Operation, R
 from cache.upgrades import operations as upgrades
-from cache.upgrades.redis_databases import Gather
+from cache.upgrades.gather import Gather
 
 CallerOperation = (
     (entries.Get | entries.Renew | entries.Touch | entries.Forget | entries.Put | entries.PutIf)

@@ -57,8 +57,8 @@ from cache.store.header import STAMP_SHIFT
 from cache.store.member_rows import scope_of
 from cache.store.operation import Operation
 from cache.store.store import without_store
+from cache.upgrades.gather import Gather, refusal_of
 from cache.upgrades.operations import Import
-from cache.upgrades.redis_databases import Gather, refusal_of
 from cache.values.codec import decode_key
 from cache.values.entries import UNKNOWN
 from cache.values.keys import Key

@@ -38,7 +38,7 @@ from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
 from cache.store.addresses import partition_of
 from cache.store.policies import HIDDEN
-from cache.upgrades.redis_databases import refusal_of
+from cache.upgrades.gather import refusal_of
 
 
 class Monitoring:

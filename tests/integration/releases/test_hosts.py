@@ -11,7 +11,7 @@ import pytest
 from redis import ResponseError
 
 import cache
-from cache.upgrades import redis_databases
+from cache.upgrades import gather
 from cache.urls import cluster_config
 from tests.integration.hosts.members import with_member
 from tests.integration.releases.application import REDIS_PORT, SECRET, Table, redis_client, stores
@@ -61,7 +61,7 @@ async def test_a_redis_database_that_does_not_fit_is_refused_and_kept(tmp_path: 
             cluster_config(f"{url}&{urlencode(REDIS_PORT | {'secret': SECRET}, quote_via=quote)}")
             for url in urls
         ]
-        with patch.object(redis_databases, "DATABASES_SHARE", 1e-9):
+        with patch.object(gather, "DATABASES_SHARE", 1e-9):
             nodes = [with_member(config) for config in configs]
             try:
                 await asyncio.gather(*(node.start() for node in nodes))

@@ -163,7 +163,7 @@ PROTOCOL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "protocol: a whole copy keeps rows that the owner lacks",
         "Backup._note",
-        skip("absence_of"),
+        skip("absence_of doomed"),
         f"{HISTORIES}::test_a_whole_copy_removes_the_keys_that_its_owner_has_deleted",
     ),
     Mutation(

@@ -44,6 +44,7 @@ def test_members_and_rows_stay_and_an_unhealed_partition_begins_empty(tmp_path):
         *("d#0", "d", "d:1", 1, "host", None, 64, 2, True, False, 1, 7.0, False),
         stores=(("orders", True),),
         backed=("orders",),
+        strays=(("resp:", 0),),
     )
 
 
