@@ -20,7 +20,7 @@ from cache.errors import CacheError, CodecError, IndeterminateError, RemoteProto
 
 T = TypeVar("T")
 
-PROTOCOL_VERSION: Final = 7
+PROTOCOL_VERSION: Final = 8
 """Raise it with every change of the wire. A test pins the schema of each version."""
 
 TEXT_MAX: Final = 1000

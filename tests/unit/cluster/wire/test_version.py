@@ -14,6 +14,7 @@ from cache.cluster.wire.messages import PROTOCOL_VERSION
 DIGESTS = {
     6: "1159e6cf5d2953c9",
     7: "9449c13b56b4e239",
+    8: "9eef8dd7b1d86518",
 }
 """The schema of each version. The entry of a released version never changes."""
 
