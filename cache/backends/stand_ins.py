@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any, Final  # Any: options, as `cache.open` takes them
 from urllib.parse import SplitResult, parse_qsl
 
+from cache.runtime.system.machine import IS_POSIX
+
 # ruff: noqa: PLC0415  (only tests need these modules)
 
 VARIABLE: Final = "CACHE_TEST_DIRECTORY"
@@ -84,10 +86,8 @@ def stand_in(
     name = parts.path.strip("/").replace("/", "-") or "default"
     path = parts.path if parts.netloc == "siblings" else f"/test/{name}"
     kept: dict[str, Any] = {option: given[option] for option in KEPT if option in given}
-    if "resp_bind" in given or parts.scheme.startswith(("redis", "valkey")):
-        kept["resp_bind"] = (
-            "127.0.0.1:0"  # It opens only at a `start`, as for `get_redis_connection`.
-        )
+    if IS_POSIX and ("resp_bind" in given or parts.scheme.startswith(("redis", "valkey"))):
+        kept["resp_bind"] = "127.0.0.1:0"  # `get_redis_connection` opens it, and no call does.
     url = SplitResult("cluster", "siblings", path, "", "")
     return url, kept | {"directory": str(own), "data_dir": str(own / "data")}
 
