@@ -15,6 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 import cache
+from cache.cluster.ids import parse_address
 from cache.store.folder import Life
 from cache.store.header import SEALED
 from tests.integration.host.workers import until
@@ -62,6 +63,11 @@ def serves(port):
             return client.ping()
     except redis.ConnectionError:
         return False
+
+
+def listens(address):
+    with suppress(ConnectionError), socket.create_connection(parse_address(address)):
+        return True
 
 
 @pytest.fixture
@@ -303,7 +309,7 @@ def test_a_django_site_has_the_port_from_its_load_on(served, port, tmp_path, opt
     ]
     with subprocess.Popen(command, cwd=tmp_path) as server:
         try:
-            until(lambda: serves(port))
+            until(lambda: serves(port) and listens(address))
             with connect(port) as client:
                 number = client.client_id()
                 counts = [
