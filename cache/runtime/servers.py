@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import traceback
 from pathlib import Path
@@ -28,21 +29,18 @@ def will_change_user() -> bool:
 
 def is_forked_by_server() -> bool:
     """Return, in a hook of a fork, whether a known server itself forks, and not the application."""
-    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    packages = (name.partition(".")[0] for name in callers)
+    packages = (name.partition(".")[0] for name in _callers())
     return next((one for one in packages if one not in ("cache", "gevent")), "") in SERVERS
 
 
 def will_exit_abruptly() -> bool:
     """Return whether this is the child of a library that ends its children without exit handlers."""
-    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    return any(name.startswith(ABRUPT) for name in callers) and not is_in_server()
+    return any(name.startswith(ABRUPT) for name in _callers()) and not is_in_server()
 
 
 def is_in_server() -> bool:
     """Return whether a known server has called the running code. Importing one is not enough."""
-    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    return _is_whole_process() or any(name.partition(".")[0] in SERVERS for name in callers)
+    return _is_whole_process() or any(name.partition(".")[0] in SERVERS for name in _callers())
 
 
 def may_be_in_server() -> bool:
@@ -53,6 +51,12 @@ def may_be_in_server() -> bool:
 def is_django_command() -> bool:
     """Return whether this process runs a command of `manage.py`, other than a server."""
     return _django_command() not in (None, *DJANGO_SERVERS)
+
+
+def _callers() -> list[str]:
+    """Return the modules of the running functions, from the innermost outwards."""
+    frames = traceback.walk_stack(inspect.currentframe())
+    return [frame.f_globals.get("__name__", "") for frame, _ in frames]
 
 
 def _is_whole_process() -> bool:

@@ -96,10 +96,3 @@ def _write_to(path: str) -> None:
     except OSError as error:
         if error.errno == errno.ENXIO:
             Path(path).unlink(missing_ok=True)
-
-
-def make_pipe(path: Path) -> None:
-    """Create a named pipe, or raise `OSError`."""
-    if sys.platform == "win32":
-        raise OSError(errno.ENOTSUP, "Windows has no named pipes among its files")
-    os.mkfifo(path, 0o600)
