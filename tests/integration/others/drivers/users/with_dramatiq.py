@@ -5,8 +5,10 @@ from dramatiq.brokers.redis import RedisBroker
 from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 
-broker = RedisBroker(url=os.environ["QUEUE_URL"])
-broker.add_middleware(Results(backend=RedisBackend(url=os.environ["QUEUE_URL"])))
+# redis-py gives up after 5 s by default, also in a command that blocks for longer.
+url = os.environ["QUEUE_URL"] + "?socket_timeout=90"
+broker = RedisBroker(url=url)
+broker.add_middleware(Results(backend=RedisBackend(url=url)))
 dramatiq.set_broker(broker)
 
 

@@ -3,7 +3,8 @@ import os
 import redis
 import rq
 
-queue = rq.Queue(connection=redis.Redis.from_url(os.environ["QUEUE_URL"]))
+# redis-py gives up after 5 s by default, also in a command that blocks for longer.
+queue = rq.Queue(connection=redis.Redis.from_url(os.environ["QUEUE_URL"], socket_timeout=90))
 
 
 def once(number):
