@@ -224,16 +224,24 @@ class App:
         self._catalog.tasks[name] = spec.with_changes(is_handler=True)
         return function
 
-    def carry(self, variable: ContextVar[R], /) -> ContextVar[R]:
+    def carry(
+        self, variable: ContextVar[R], /, *, scopes_keys: bool | None = None
+    ) -> ContextVar[R]:
         """Let a context variable have its submitter's value in each run, and return it.
 
         The value is plain data. Processes know the variable by its name.
+
+        Args:
+            variable: the context variable.
+            scopes_keys: True if each value has keys of its own, as a tenant has, and False if calls with
+                the same `key` or `unique` are one in any case. Without it, such submits are refused.
         """
         require(isinstance(variable, ContextVar), "variable", variable, "must be a ContextVar")
         known = self._session.carried.variables.setdefault(variable.name, variable)
         require(
             known is variable, "variable", variable.name, "another one has this name; rename one"
         )
+        self._session.carried.scopes_keys[variable.name] = scopes_keys
         return variable
 
     def entity(self, kind: type[E], /, *, name: str | None = None) -> Entities[E]:
@@ -338,6 +346,7 @@ class App:
                     await self._worker.close()
                 if not client.has_stopped:
                     await self._session.finish_turns()
+                    await client.settle_debts()
             finally:
                 if self._session.client is client:
                     self._discard()

@@ -6,11 +6,12 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from contextvars import Context
+from functools import partial
 from typing import Any, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from cache.durable.client import result_of
 from cache.durable.commits import Deferred
-from cache.durable.data.requests import Submit
+from cache.durable.data.operation import Operation
 from cache.durable.databases.memory import InMemory
 from cache.durable.ending import close_at_sigterm, is_child, is_pool_child
 from cache.durable.frames import CURRENT, Turn
@@ -181,25 +182,25 @@ class Bridge:
         if task._connection is not None:
             client.database.submit_through_blocking(task._connection, submit)
         elif task._options.on_commit is not False and (transactions := open_transactions()):
-            deferred = Deferred(
-                task._handle(submit.id), lambda: self._store(task._session, submit), self.call
-            )
-            deferred.await_commit(transactions)
-            return deferred.handle(has_id=not submit.extras.unique)
+            store = partial(self._store, task._session)
+            deferred = Deferred(task._handle(submit.id), submit, store, self.call)
+            deferred.await_commit(client, transactions)
+            return deferred.handle()
         else:
             other = self._store(task._session, submit)
         return SyncRun(task._handle(other or submit.id), self.call)
 
-    def _store(self, session: Session, submit: Submit) -> str | None:
-        """Apply a submit, in this thread if the database can do that."""
+    def _store(self, session: Session, operation: Operation[R]) -> R:
+        """Apply an operation, in this thread if the database can do that."""
         client, timeout = session.client, session.config.operation_timeout
-        if client is None or (outcomes := client.database.apply_blocking(submit, timeout)) is None:
-            return self.call(_apply, session, submit)
-        return result_of(outcomes[0], submit)
+        outcomes = None if client is None else client.database.apply_blocking(operation, timeout)
+        if outcomes is None:
+            return self.call(_apply, session, operation)
+        return result_of(outcomes[0], operation)
 
 
-async def _apply(session: Session, submit: Submit) -> str | None:
-    return await session.running().call(submit)
+async def _apply(session: Session, operation: Operation[R]) -> R:
+    return await session.running().call(operation)
 
 
 async def _submit(task: BaseTask[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Run[R]:

@@ -112,6 +112,7 @@ class Client:
         self.poll_interval = math.inf if database.pulse_interval is None else POLL_INTERVAL
         self._pid = os.getpid()
         self._calls, self._duties = deque[_Request](), deque[_Request]()
+        self._debts: set[asyncio.Future[Any]] = set()
         self._queued = Bell()
         self._duties_at = 0.0
         """The instant until which the duties pause, because the disk has rejected them."""
@@ -158,6 +159,16 @@ class Client:
         future = self._enqueue(self._duties, operation, math.inf)
         future.add_done_callback(mark_retrieved)
         return future
+
+    def owe(self, operation: Operation[Any]) -> None:
+        """Act like `insist`, and let `settle_debts` wait for it."""
+        self._debts.add(future := self.insist(operation))
+        future.add_done_callback(self._debts.discard)
+
+    async def settle_debts(self) -> None:
+        """Wait for the operations of `owe`, for up to `operation_timeout`."""
+        if self._debts:
+            await asyncio.wait(self._debts, timeout=self.config.operation_timeout)
 
     def _enqueue(
         self, queue: deque[_Request], operation: Operation[R], deadline: float

@@ -9,7 +9,8 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final
 
 from cache.durable.data.rows import IN_HANDLER, Row
-from cache.durable.values import PLAIN
+from cache.durable.values import PLAIN, digest_of
+from cache.errors import ConfigError
 
 # Any: the values of the application's variables.
 # ruff: noqa: PLC0415  (OpenTelemetry is an extra, and is used only where the application has imported it)
@@ -26,6 +27,8 @@ class Carried:
 
     def __init__(self) -> None:
         self.variables: dict[str, ContextVar[Any]] = {IN_HANDLER: _IN_HANDLER}
+        self.scopes_keys: dict[str, bool | None] = {IN_HANDLER: False}
+        """Whether each tells calls with the same key apart. None if the application has not said it."""
 
     def values(self) -> dict[str, bytes]:
         """Encode the variables that are set here, or raise `CodecError`."""
@@ -35,6 +38,18 @@ class Carried:
                 what = f"the context variable {name}"
                 encoded[name] = PLAIN.encode(context[variable], what, VALUE_BYTES_MAX)
         return encoded
+
+    def scoped(self, key: str) -> str:
+        """Return a `key` or `unique` for the current context, or raise `ConfigError` if that is ambiguous."""
+        for name, scopes in self.scopes_keys.items():
+            if scopes is None:
+                raise ConfigError(
+                    f"this submit has a key or unique, and the app carries {name}; say whether calls with"
+                    " different values of it are different calls: app.carry(…, scopes_keys=True) as for a"
+                    " tenant, or scopes_keys=False as for a request id"
+                )
+        scope = sorted(one for one in self.values().items() if self.scopes_keys[one[0]])
+        return f"{key}@{digest_of(scope):016x}" if scope else key
 
     def context(self, values: Mapping[str, bytes]) -> Context:
         """Return a context that has only these values."""

@@ -10,6 +10,7 @@ import msgspec
 
 from cache.durable.client import Client
 from cache.durable.config import check_count, check_name, check_queue, instant, limit_of, seconds
+from cache.durable.context import Carried
 from cache.durable.data.requests import Submit
 from cache.durable.placement import Workers, check_priority
 from cache.durable.values import digest_of
@@ -66,7 +67,7 @@ class SubmitOptions:
         """Whether one of them applies only to a step that is a run of its own."""
         return any(one is not None for one in (self.on, self.priority, self.queue))
 
-    def applied_to(self, submit: Submit, client: Client) -> Submit:
+    def applied_to(self, submit: Submit, client: Client, carried: Carried) -> Submit:
         """Return a plain submit with these options, or raise `ConfigError` if they contradict."""
         if self.debounce is not None and self.unique is None:
             raise ConfigError("debounce needs unique=, which names the calls that become one")
@@ -79,7 +80,8 @@ class SubmitOptions:
                 f"expires={end}: it counts from the submit, and the run starts only after {wait:g} s;"
                 " give it more time than its delay or debounce"
             )
-        unique = self.unique and f"{digest_of(submit.task, submit.queue, self.unique):016x}"
+        unique = self.unique and carried.scoped(self.unique)
+        unique = unique and f"{digest_of(submit.task, submit.queue, unique):016x}"
         own = {
             "retries": self.retries,
             "timeout": self.timeout,

@@ -250,7 +250,7 @@ class BaseTask(Generic[P, R]):
         self, client: Client, args: tuple[object, ...], kwargs: dict[str, object], entity: str = ""
     ) -> Submit:
         """Return the operation of a `submit` outside a workflow. Any thread may call this."""
-        key = self._options.key
+        key = self._key
         own = key or client.new_id()
         if entity and ":" in own:  # Entity "a" with key ":b" would meet entity "a:" with key "b".
             raise UsageError(f"key={own!r}: a key in a turn must not contain a colon")
@@ -263,6 +263,11 @@ class BaseTask(Generic[P, R]):
             self._encode(args, kwargs),
         )
         return self._request(client, run_id, arguments, is_keyed=key is not None, is_child=False)
+
+    @property
+    def _key(self) -> str | None:
+        key = self._options.key
+        return key and self._session.carried.scoped(key)
 
     @property
     def _connection(self) -> object:
@@ -286,7 +291,7 @@ class BaseTask(Generic[P, R]):
             on=options.on,
         )
         if options is not NO_OPTIONS:
-            submit = options.applied_to(submit, client)
+            submit = options.applied_to(submit, client, self._session.carried)
         context, trace = self._session.carried.values(), trace_headers()
         if context or trace:
             submit = replace(submit, extras=replace(submit.extras, context=context, trace=trace))
@@ -294,19 +299,19 @@ class BaseTask(Generic[P, R]):
         return submit if limit is None else replace(submit, waiting_max=limit)
 
     async def _submit_as_step(self, branch: Branch, arguments: bytes) -> str:
-        options, client = self._options, branch.execution.client
+        options, key, client = self._options, self._key, branch.execution.client
         unique = [options.unique] if options.unique else []
 
         async def work(step: Step) -> None:
-            run_id = self._id(options.key or branch.operation())
+            run_id = self._id(key or branch.operation())
             await step.perform(
                 self._request(client, run_id, arguments, is_keyed=True, is_child=True)
             )
 
         forms = dict.fromkeys((arguments, without_shapes(arguments)))
-        digests = [digest_of(one, options.key, self._spec.queue, *unique) for one in forms]
+        digests = [digest_of(one, key, self._spec.queue, *unique) for one in forms]
         other: str | None = await branch.submit_step(self.name, digests, work)
-        return other or self._id(options.key or branch.operation())
+        return other or self._id(key or branch.operation())
 
     def _child(self, branch: Branch, arguments: bytes, place: str) -> Submit:
         """Return the operation that adds the run for a step, or for an item of a `map`."""

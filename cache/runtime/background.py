@@ -180,6 +180,32 @@ class LoopThread:
             opening = start.unclaimed.pop()
         except IndexError:
             return
+        self._run_claimed(start, opening)
+
+    def lend_thread(self, work: Callable[[], None]) -> None:
+        """Call `work` in a new thread, and run the loop in this one. Both end as at the exit.
+
+        On the main thread, signals can then interrupt the loop's code. A loop that runs stays where it is.
+        """
+        with self._lock():
+            start = _Start() if self._thread is None else None
+            if start is not None:
+                self._unfinished, opening = start, start.unclaimed.pop()
+        if start is None:
+            return work()
+        with concurrent.futures.ThreadPoolExecutor(1, "cache.main") as pool:
+            working = pool.submit(self._work_beside, work)
+            self._run_claimed(start, opening)
+        return working.result()
+
+    def _work_beside(self, work: Callable[[], None]) -> None:
+        try:
+            self.loop()
+            work()
+        finally:
+            self.exit()
+
+    def _run_claimed(self, start: _Start, opening: AbstractContextManager[asyncio.Runner]) -> None:
         start.claimed_by, stopped = threading.get_ident(), self._stopped
         try:
             with opening as runner:
@@ -235,7 +261,7 @@ class LoopThread:
             loop.call_soon_threadsafe(stopping.set)
         # Python 3.11 takes a thread for finished once its `join` was interrupted (bpo-45274).
         _wait_until_closed(self._stopped, adopted)
-        thread.join(STOP_MARGIN)
+        thread.join(STOP_MARGIN * thread.daemon)  # A lent thread goes on.
         with self._lock():
             self._loop = self._thread = self._stopping = self._unfinished = None
 

@@ -14,8 +14,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final  # Any: Django's connections
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, finalize, ref
 
 from cache.runtime.commit_hooks import on_commit
 from cache.runtime.threads import running_loop
@@ -88,20 +89,29 @@ async def transactions_of_caller(*, blocks: bool) -> Transactions | None:
     return Transactions(found, thread) if (found := asked.result()) else None
 
 
-def after_commits(connections: Sequence[Any], action: Callable[[], object]) -> list[ref[Any]]:
-    """Call `action` when all have committed.
+def after_commits(
+    connections: Sequence[Any],
+    action: Callable[[], object],
+    on_rollback: Callable[[], object] | None = None,
+) -> list[ref[Any]]:
+    """Call `action` when all have committed, or else `on_rollback`, in any thread.
 
     Returns a weak reference to each hook. Django drops a hook when its transaction or savepoint rolls back.
     """
-    left = len(connections)
+    left = set(range(len(connections)))
 
-    def count_commit() -> None:
-        nonlocal left
-        left -= 1
+    def count_commit(index: int) -> None:
+        left.discard(index)
         if not left:
             action()
 
-    hooks = [on_commit(connection, count_commit) for connection in connections]
+    def check_dropped(index: int) -> None:
+        if on_rollback is not None and index in left:
+            on_rollback()
+
+    hooks = [on_commit(one, partial(count_commit, index)) for index, one in enumerate(connections)]
+    for index, hook in enumerate(hooks if on_rollback else ()):
+        finalize(hook, check_dropped, index).atexit = False
     if not connections:
         action()
     return [ref(hook) for hook in hooks]

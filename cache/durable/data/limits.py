@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from cache.durable.data import marks, transitions
+from cache.durable.data import intents, marks, transitions
 from cache.durable.data.operation import Operation
 from cache.durable.data.rows import RunState
 from cache.durable.data.tables import Tables
@@ -22,7 +22,7 @@ def next_limit(tables: Tables) -> float:
 
 
 class EndLate(Operation[list[str]], frozen=True):
-    """Cancel some expired runs and fail some overdue ones; return the ids of the latter."""
+    """Cancel some expired runs and fail some overdue runs and intents; return the ids of the latter."""
 
     def apply(self, tables: Tables) -> list[str]:
         """See `Operation.apply`."""
@@ -31,7 +31,11 @@ class EndLate(Operation[list[str]], frozen=True):
             if (instant := marks.instant_of(name)) > tables.now:
                 break
             marks.remove(tables, name, value)
-            if (run := tables.by_id(value.decode())) is None or run.state.has_ended:
+            if (subject := value.decode()).startswith(marks.INTENT):
+                intent = subject.removeprefix(marks.INTENT)
+                failed += [intent] if intents.give_up(tables, intent) else []
+                continue
+            if (run := tables.by_id(subject)) is None or run.state.has_ended:
                 continue
             details, now = run.details, instant + 1e-6  # The mark has rounded it.
             if not details.starts and details.start_by is not None and details.start_by <= now:

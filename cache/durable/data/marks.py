@@ -21,7 +21,12 @@ HANDLER: Final = "\thandler "
 """Precedes the name of a handler of failures. The value is the instant at which a worker with it has left."""
 
 LIMIT: Final = "\tlimit "
-"""Precedes an instant, so that these marks are in the order of time. The value is the id of a run."""
+"""Precedes an instant, so that these marks are in the order of time. The value is the id of a run, or the
+name of an `INTENT`.
+"""
+
+INTENT: Final = "\tintent "
+"""Precedes the id of an intent, see `intents.py`."""
 
 NEVER: Final = 1e18
 
@@ -54,6 +59,11 @@ def first(tables: Tables, kind: str, count: int) -> list[tuple[str, bytes]]:
     )
 
 
+def limit_at(instant: float, run_id: str) -> str:
+    """Return the name of a `LIMIT`."""
+    return f"{LIMIT}{min(instant, 1e12):024.10f} {digest_of(run_id):x}"
+
+
 def instant_of(name: str) -> float:
     """Return the instant of a `LIMIT`."""
     return float(name.split()[1])
@@ -61,7 +71,7 @@ def instant_of(name: str) -> float:
 
 def _of_run(run_id: str, details: Details) -> list[str]:
     instants = (one for one in (details.start_by, details.end_by) if one is not None)
-    names = [f"{LIMIT}{min(one, 1e12):024.10f} {digest_of(run_id):x}" for one in instants]
+    names = [limit_at(one, run_id) for one in instants]
     return [*names, UNIQUE + details.extras.unique] if details.extras.unique else names
 
 

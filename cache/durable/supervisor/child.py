@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import signal
-import socket
 import sys
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Final
 
 import msgspec
 
+from cache.durable.app import App
 from cache.durable.supervisor.loading import load
 from cache.durable.supervisor.messages import Leaving, Settings
-from cache.durable.supervisor.monitor import Monitor
+from cache.durable.supervisor.monitor import BEAT_INTERVAL, Monitor
 from cache.durable.sync import SyncApp
 from cache.errors import CacheError
+from cache.runtime.background import loop_thread
 from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
-from cache.runtime.system.processes import join_parent
+from cache.runtime.system.processes import INTERRUPT, join_parent
+from cache.runtime.threads import start_daemon
 
 logger = GuardedLogger(__name__)
+
+STOPS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 def main(encoded_settings: str, parent: str) -> None:
@@ -27,32 +35,43 @@ def main(encoded_settings: str, parent: str) -> None:
     monitor = Monitor(link, settings.memory_bytes_max)
     app = load(settings)
     app._monitor, app._start_thread = monitor, monitor.start_thread
-    stops = _catch_stops()
+    stops = _Stops()
+    signal.signal(INTERRUPT, monitor.interrupt_blocker)
+    loop_thread().lend_thread(partial(_work, app, monitor, stops))
+
+
+def _work(app: App, monitor: Monitor, stops: _Stops) -> None:
     try:
         (jobs := SyncApp(app)).start()
     except CacheError as error:
         sys.exit(f"cache: {error}")
     logger.info("durable.process_started")
-    with jobs, stops:
-        while stops.recv(1)[0] not in (signal.SIGTERM, signal.SIGINT):
-            pass
+    start_daemon(monitor.guard_loop, "cache.guard")
+    with jobs:
+        stops.wait()
         monitor.send(Leaving())
 
 
-def _catch_stops() -> socket.socket:
-    """Return a socket with the number of each signal, whichever thread has got it."""
-    reader, sink = socket.socketpair()
-    reader.setblocking(True)  # The application may have set a default timeout.
-    sink.setblocking(False)
-    writer = sink.detach()
-    signal.set_wakeup_fd(writer)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: None)
+class _Stops:
+    """Catches SIGTERM and SIGINT."""
 
-    def restore(_: object) -> None:  # A task's process pool must be able to end its own children.
+    def __init__(self) -> None:
+        self._caught = SimpleQueue[int]()  # Only its `put` is safe in a signal handler.
+        for number in STOPS:
+            signal.signal(number, lambda caught, _: self._caught.put(caught))
+        watch(self, _Stops._forked, signals=STOPS)
+
+    def _forked(self) -> None:
+        """A task's process pool must be able to end its own children."""
         signal.set_wakeup_fd(-1)
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in STOPS:
             signal.signal(number, signal.SIG_DFL)
 
-    watch(reader, restore)
-    return reader
+    def wait(self) -> None:
+        """Return after the first of them."""
+        while (
+            True
+        ):  # A main thread that waits would not handle a signal that another thread has got.
+            with suppress(Empty):
+                self._caught.get(timeout=BEAT_INTERVAL)
+                return

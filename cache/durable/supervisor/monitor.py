@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
+from types import FrameType
 from typing import BinaryIO, Final
 
 import msgspec
@@ -22,10 +23,11 @@ from cache.durable.data.claims import Room
 from cache.durable.data.kills import Culprit
 from cache.durable.data.rows import Lane
 from cache.durable.supervisor.messages import Armed, Beat, Disarmed, Joining, Report
+from cache.durable.worker.stacks import OWN_FILES
 from cache.durable.worker.threads import start_thread
 from cache.runtime import forks
 from cache.runtime.logs import GuardedLogger
-from cache.runtime.system.processes import resident_bytes, terminate_self
+from cache.runtime.system.processes import interrupt_main_thread, resident_bytes, terminate_self
 
 logger = GuardedLogger(__name__)
 
@@ -37,6 +39,8 @@ BEAT_INTERVAL: Final = 0.25
 RECYCLED_SHARE: Final = 0.8
 """Share of the memory limit above which an idle process leaves, so that a leak fails no later run."""
 
+_SPARED: Final = (*OWN_FILES, *asyncio.__path__)
+
 
 @dataclass(eq=False, slots=True)
 class _Watch:
@@ -44,6 +48,19 @@ class _Watch:
     holders: int = 1
     """The attempt itself, and each thread that it has started, until they end."""
     threads: set[int] = field(default_factory=set)
+
+
+@dataclass(eq=False, slots=True)
+class _Limit:
+    """The timeout of an attempt that runs on the event loop."""
+
+    spec: TaskSpec
+    timeout: asyncio.Timeout
+    ends_at: float
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.timeout.when() is not None and self.ends_at <= time.monotonic()
 
 
 _WATCHES: Final[ContextVar[tuple[_Watch, ...]]] = ContextVar("cache.durable.watches", default=())
@@ -56,6 +73,8 @@ class Monitor:
         self._link, self._memory_bytes_max = link, memory_bytes_max
         self._lock, self._numbers = threading.RLock(), itertools.count()
         self._is_spent = False
+        self._limits: dict[_Watch, _Limit] = {}
+        self._beaten_at = time.monotonic()
         forks.watch(self, Monitor._forked)
 
     def _forked(self) -> None:
@@ -76,7 +95,26 @@ class Monitor:
         """Show that the event loop runs, until this is cancelled."""
         while True:
             self.send(Beat())
+            self._beaten_at = time.monotonic()
             await asyncio.sleep(BEAT_INTERVAL)
+
+    def guard_loop(self) -> None:
+        """Interrupt the event loop whenever it stands while a timeout is overdue. This never returns."""
+        while True:
+            time.sleep(BEAT_INTERVAL / 2)
+            stands = time.monotonic() - self._beaten_at > 2 * BEAT_INTERVAL
+            if stands and any(one.is_overdue for one in self._limits.copy().values()):
+                interrupt_main_thread()
+
+    def interrupt_blocker(self, _: int, frame: FrameType | None) -> None:
+        """Raise `TimeoutError` in the interrupted code, if that is the application's and is overdue.
+
+        A signal handler runs in the context of that code, so a neighbour's timeout never hits it.
+        """
+        if frame is not None and not frame.f_code.co_filename.startswith(_SPARED):
+            for watch in _WATCHES.get():
+                if (limit := self._limits.get(watch)) is not None and limit.is_overdue:
+                    raise limit.spec.timeout_error()
 
     @contextmanager
     def watch(
@@ -106,9 +144,12 @@ class Monitor:
 
         timer = asyncio.get_running_loop().call_later(allowed, check)
         _WATCHES.set((*outer, watch))
+        if spec.is_async:
+            self._limits[watch] = _Limit(spec, limit, time.monotonic() + spec.timeout)
         try:
             yield
         finally:
+            self._limits.pop(watch, None)
             _WATCHES.set(outer)
             is_inside = False
             self._hold([watch], -1)

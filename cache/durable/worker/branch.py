@@ -30,7 +30,7 @@ from cache.durable.worker.execution import Changed, Execution, Mode, Outcome, Re
 from cache.durable.worker.stacks import location
 from cache.durable.worker.step import Step
 from cache.durable.worker.submits import SUBMIT, Submits, is_submit
-from cache.errors import CodecError, CorruptStorageError, TooLargeError, UsageError
+from cache.errors import CodecError, CorruptStorageError, Fatal, TooLargeError, UsageError
 from cache.values.codec import decode_value
 
 # Any: the results of the application's functions, in this whole module.
@@ -246,11 +246,30 @@ class Branch(Frame):
         if execution.mode is Mode.REPLAY and not spec.is_async:
             await self._hold()  # This function would do its whole work.
         codec = spec.signature.result  # It may raise, which must come before the body's effects.
-        track = partial(self._track, spec)
-        result = await attempt_task(spec, args, kwargs, frame, execution.host.threads, track)
+        track, earlier = partial(self._track, spec), set(execution.threads)
+        try:
+            result = await attempt_task(spec, args, kwargs, frame, execution.host.threads, track)
+        except TimeoutError as error:
+            if spec.timeout is not None and self._limits[-1][0].expired():
+                await self._outwait(spec, execution.threads - earlier, error)
+            raise
         return codec.encode(
             result, f"the result of {spec.name}", execution.config.payload_bytes_max
         )
+
+    async def _outwait(
+        self, spec: TaskSpec, threads: set[asyncio.Future[Any]], error: TimeoutError
+    ) -> None:
+        """Let no retry, and no run of a limited queue, begin beside a thread that has timed out."""
+        execution = self.execution
+        is_retried = bool(threads) and self._culprit(spec).pause is not None
+        if not (is_retried or (threads and execution.is_limited)):
+            return
+        if not await execution.outwait(threads) and is_retried:
+            raise Fatal(
+                f"{error}, and is not retried, because its thread still runs; give its calls timeouts of"
+                " their own, or execute it in `cache worker`, which can end it"
+            ) from error
 
     @contextmanager
     def _track(self, spec: TaskSpec, limit: asyncio.Timeout) -> Iterator[None]:

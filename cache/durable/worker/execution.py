@@ -26,6 +26,7 @@ from cache.durable.data.operation import Operation
 from cache.durable.data.output import Emit
 from cache.durable.data.rows import Reported, Row, StepRecord, Why, lane_of
 from cache.durable.errors import FencedError
+from cache.durable.supervisor.monitor import UNWINDING
 from cache.durable.values import Failure, check_size
 from cache.durable.worker.records import Mailbox, Steps
 from cache.durable.worker.stacks import is_guarded
@@ -166,7 +167,9 @@ class Execution:
         self.began_at = self.client.loop.time()
         self.is_cancelled = run.details.is_cancelled
         self._task: asyncio.Task[Any] | None = None
-        self._threads: list[asyncio.Future[Any]] = []
+        self.threads: set[asyncio.Future[Any]] = set()
+        """The ends of the threads that run on, although no body awaits their results."""
+        self._outwaiting_count = 0
         self._active_count = 1
         """Branches that neither wait nor have ended."""
         self._resuming: asyncio.Lock | None = None
@@ -198,7 +201,8 @@ class Execution:
         return self.mode is Mode.CLEANUP
 
     @property
-    def _is_limited(self) -> bool:
+    def is_limited(self) -> bool:
+        """Whether the run counts toward a `concurrency`."""
         return self.lane.queue in self.spec.concurrency
 
     async def conclude(self, body: Callable[[], Awaitable[Outcome]]) -> None:
@@ -213,7 +217,7 @@ class Execution:
             outcome = b"" if self.is_cleanup else Failure.of(self.spec.cancelled_error())
         except Exception as error:  # noqa: BLE001  # The root of the application's code.
             outcome = Failure.of(error)
-        if self.is_cleanup and self._is_limited and not self.has_ended:
+        if self.is_cleanup and self.is_limited and not self.has_ended:
             self._stop_timer()
             with suppress(asyncio.CancelledError):
                 await self.join_threads()  # They count toward its `concurrency`.
@@ -238,7 +242,8 @@ class Execution:
 
     def leave_thread(self, task: str, ended: asyncio.Future[Any]) -> None:
         """See `Reporter.leave_thread`."""
-        self._threads.append(ended)
+        self.threads.add(ended)
+        ended.add_done_callback(self.threads.discard)
         self.client.loop.call_later(self.config.cleanup_timeout, self._check_thread, task, ended)
 
     def _check_thread(self, task: str, ended: asyncio.Future[Any]) -> None:
@@ -263,9 +268,26 @@ class Execution:
 
     async def join_threads(self) -> None:
         """Give the cancelled blocking steps time to end, so that a clean-up does not overtake them."""
-        if threads := [one for one in self._threads if not one.done()]:
+        if threads := set(self.threads):
             await asyncio.wait(threads, timeout=self.config.cleanup_timeout)
-        self._threads.clear()
+            self.threads -= threads
+
+    async def outwait(self, threads: set[asyncio.Future[Any]]) -> bool:
+        """Wait for the threads of an attempt that has timed out; return False if they outlast the wait.
+
+        Under a supervisor the wait has no limit, because that ends the process and records the timeout.
+        """
+        if self.client.monitor is None:
+            _, left = await asyncio.wait(threads, timeout=self.config.cleanup_timeout)
+            return not left
+        self._outwaiting_count += 1
+        try:
+            while (await asyncio.wait(threads, timeout=UNWINDING))[1]:
+                if self._outwaiting_count >= self._active_count:
+                    self.host.retire(self)
+        finally:
+            self._outwaiting_count -= 1
+        return True
 
     def check(self) -> None:
         """Raise `CancelledError` if this execution must not continue."""
@@ -282,7 +304,7 @@ class Execution:
             if not self.is_under_way or self.is_replaying:
                 # In the middle of a replay, the body would not yet know the steps that it has to undo.
                 self.halt(Evicted(0.0, {}))
-            elif self.is_parked and self._is_limited:
+            elif self.is_parked and self.is_limited:
                 self.client.spawn(self._cancel_in_turn(), "cancel")
             else:
                 self._cancel()

@@ -117,6 +117,8 @@ class Runner:
 
     def retire(self, stuck: Execution | None) -> None:
         """See `Host.retire`."""
+        if stuck in self._stuck:
+            return
         self._stuck.update([stuck] if stuck else ())
         self.is_retiring = True
         self.threads.release()  # The others must not wait for a thread that never ends.

@@ -14,7 +14,7 @@ from typing import Final
 
 from cache.durable.values import PACKAGE
 
-_OWN: Final = (str(Path(PACKAGE).parent) + os.sep, contextlib.__file__)
+OWN_FILES: Final = (str(Path(PACKAGE).parent) + os.sep, contextlib.__file__)
 
 ROOTS: Final = ("Execution.conclude", "Fork._run_one")
 """These functions start a body or a branch. None of its code lies beyond them."""
@@ -23,7 +23,7 @@ ROOTS: Final = ("Execution.conclude", "Fork._run_one")
 def _frames() -> Iterator[FrameType]:
     frame = inspect.currentframe()
     while frame is not None:
-        if not frame.f_code.co_filename.startswith(_OWN):
+        if not frame.f_code.co_filename.startswith(OWN_FILES):
             yield frame
         elif frame.f_code.co_qualname in ROOTS:
             return

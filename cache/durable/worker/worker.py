@@ -218,7 +218,10 @@ class Worker:
         for record in found.schedules:
             self._client.insist(await tick_of(record, self._catalog.tasks[record.task], found.now))
         for run_id in await self._client.insist(EndLate()) if found.has_late else ():
-            logger.error("durable.run_failed run=%s: its deadline has passed", run_id)
+            logger.error(
+                "durable.run_failed run=%s: its deadline has passed, or it is in doubt",
+                run_id,
+            )
         if found.workers != list(self.workers):
             self.workers = (await self._client.insist(ReadRuns([]))).workers
 

@@ -29,6 +29,11 @@ else:
 
 RECEIVE_BYTES: Final = 1 << 20
 
+if sys.platform == "win32":
+    INTERRUPT: Final = signal.SIGFPE
+else:
+    INTERRUPT: Final = signal.SIGURG
+
 
 class Child:
     """Runs a command with one more argument, which the child passes to `join_parent`."""
@@ -158,6 +163,14 @@ def terminate_self() -> None:
         signal.raise_signal(signal.SIGTERM)
     else:
         os.kill(os.getpid(), signal.SIGTERM)
+
+
+def interrupt_main_thread() -> None:
+    """Let the main thread handle `INTERRUPT`. Except on Windows, that also ends its wait in a system call."""
+    if sys.platform == "win32":
+        signal.raise_signal(INTERRUPT)
+    else:
+        signal.pthread_kill(threading.main_thread().ident or 0, INTERRUPT)
 
 
 def is_running(pid: int) -> bool:

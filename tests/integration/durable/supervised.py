@@ -74,6 +74,16 @@ def _slow(app: App) -> dict[str, object]:
         note("yields")
         await asyncio.Event().wait()
 
+    @limited
+    async def blocks_the_loop(how: str) -> None:
+        note("blocks_the_loop")
+        while how == "spins":
+            pass
+        await asyncio.create_task(stand())
+
+    async def stand() -> None:
+        threading.Event().wait()
+
     @app.task
     async def first() -> int:
         return note("first")

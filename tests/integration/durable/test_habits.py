@@ -1,6 +1,7 @@
 """The habits of a user of Celery, on a host, on Raft and on PostgreSQL."""
 
 import asyncio
+import threading
 from collections import Counter
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ import pytest
 from cache import ConfigError
 from cache.durable import (
     App,
+    AppConfig,
     Fatal,
     RunCancelledError,
     TaskFailedError,
@@ -23,6 +25,7 @@ from cache.durable import (
 from tests.integration.durable.places import open_place, until
 
 REQUEST = ContextVar("request", default="none")
+TENANT = ContextVar("tenant")
 
 
 @dataclass
@@ -31,7 +34,8 @@ class Order:
 
 
 def declare(app, effects, failing):
-    app.carry(REQUEST)
+    app.carry(REQUEST, scopes_keys=False)
+    app.carry(TENANT, scopes_keys=True)
 
     @app.on_failure
     async def alert(run):
@@ -243,3 +247,62 @@ async def test_a_stream_has_each_value_once_and_then_the_failure(place):
 async def test_a_query_of_an_unknown_application_is_refused(place):
     with pytest.raises(ConfigError, match="no app"):
         await App(place.sources[0], name="misspelt").counts()
+
+
+@pytest.mark.parametrize("option", ["key", "unique"])
+async def test_the_calls_of_two_tenants_never_become_one(place, option):
+    shop, ids = await place.start(worker=False), []
+
+    for request, tenant in enumerate("aab"):
+        REQUEST.set(str(request))
+        TENANT.set(tenant)
+        ids.append((await shop.note.options(**{option: "report"}).submit("same")).id)
+
+    assert ids[0] == ids[1] != ids[2]
+
+
+@pytest.mark.parametrize("option", ["key", "unique"])
+async def test_a_key_is_refused_until_the_app_says_what_its_context_means(option):
+    app = App("local://")
+    app.carry(TENANT)
+    task = app.task(lambda: None, name="report")
+
+    async with app:
+        await task.submit()
+        with pytest.raises(ConfigError, match="scopes_keys=True"):
+            await task.options(**{option: "report"}).submit()
+
+
+@pytest.mark.parametrize("options", [{"retries": 1}, {"retries": 0, "concurrency": 1}])
+async def test_nothing_overlaps_a_thread_that_has_timed_out(options):
+    app, events = App("local://"), []
+
+    @app.task(timeout=0.05, backoff=0.001, **options)
+    def slow() -> None:
+        events.append("begins")
+        threading.Event().wait(0.3)
+        events.append("ends")
+
+    async with app:
+        for run in [await slow.submit() for _ in range(2 - options["retries"])]:
+            with pytest.raises(TaskFailedError, match="TimeoutError"):
+                await run.result()
+        await until(lambda: len(events) == 4, "both threads")
+
+    assert ["begins", "ends"] * 2 == events
+
+
+async def test_a_task_whose_thread_hangs_fails_instead_of_running_twice():
+    app, released, starts = App("local://", AppConfig(cleanup_timeout=0.1)), threading.Event(), []
+
+    @app.task(timeout=0.05, backoff=0.001)
+    def hangs() -> None:
+        starts.append(1)
+        released.wait()
+
+    async with app:
+        with pytest.raises(TaskFailedError, match="its thread still runs"):
+            await (await hangs.submit()).result()
+        released.set()
+
+    assert [1] == starts

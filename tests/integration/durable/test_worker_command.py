@@ -143,6 +143,7 @@ def test_the_neighbours_of_a_task_beyond_its_timeout_finish_once(
     until(lambda: "process_retiring" in (tmp_path / "log").read_text())
 
     assert shop.jobs.submit(shop.pid).result(PATIENCE) not in pids(tmp_path / "bystander")
+    assert 1 == len(pids(tmp_path / name)), "no retry begins beside the attempt that runs on"
     (tmp_path / "go").touch()
 
     with pytest.raises(TaskFailedError, match=rf"TimeoutError: {name} took over timeout=0\.5 s"):
@@ -150,6 +151,20 @@ def test_the_neighbours_of_a_task_beyond_its_timeout_finish_once(
     assert [one.result(PATIENCE) for one in bystanders] == pids(tmp_path / "bystander")
     until(lambda: not any(map(is_alive, pids(tmp_path / name))))
     assert attempts == run.status().failures == len(pids(tmp_path / name))
+
+
+@pytest.mark.parametrize("how", ["spins", "waits"])
+def test_a_task_that_blocks_the_loop_is_interrupted_at_its_timeout(shop, start, tmp_path, how):
+    start("--processes=1")
+    bystander = shop.jobs.submit(shop.bystander)
+    until(lambda: pids(tmp_path / "bystander"))
+
+    with pytest.raises(TaskFailedError, match=r"TimeoutError: blocks_the_loop took over"):
+        shop.jobs.submit(shop.blocks_the_loop, how).result(PATIENCE)
+
+    (tmp_path / "go").touch()
+    assert [bystander.result(PATIENCE)] == pids(tmp_path / "bystander")
+    assert pids(tmp_path / "bystander") * 2 == pids(tmp_path / "blocks_the_loop")
 
 
 def test_a_thread_beyond_its_timeout_ends_while_its_neighbour_goes_on(shop, start, tmp_path):

@@ -54,9 +54,9 @@ class Commits(TransactionTestCase):
             dropped.result()
 
     def test_a_submit_that_fails_at_the_commit_loses_no_other(self):
-        double.options(key="taken").delay(1)
         with pytest.raises(KeyConflictError), transaction.atomic():  # noqa: PT012
             double.options(key="taken").delay(2)
+            double.options(key="taken", on_commit=False).delay(1)
             double.options(key="later").delay(3)
             with transaction.atomic():
                 dropped = double.delay(4)
@@ -80,6 +80,9 @@ class Commits(TransactionTestCase):
                 jobs.submit(double)
             with pytest.raises(CodecError):
                 jobs.submit(double, object())
+            double.options(key="checked", on_commit=False).delay(1)
+            with pytest.raises(KeyConflictError):
+                double.options(key="checked").delay(2)
 
     def test_an_option_submits_at_once(self):
         with transaction.atomic():
