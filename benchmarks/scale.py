@@ -17,9 +17,9 @@ from time import process_time
 import msgspec
 
 from cache.cluster.ids import MemberId
-from cache.cluster.placement.messages import Report
+from cache.cluster.placement.messages import MemberReport
 from cache.cluster.placement.planning import Planner
-from cache.cluster.placement.quorum import Verdict, judge
+from cache.cluster.placement.quorum import MayServe, judge
 from cache.cluster.placement.survey import Survey
 from cache.cluster.placement.table import NONCE_BITS, MemberEntry, Table
 from tests.unit.cluster.membership.scenarios import formed
@@ -40,7 +40,7 @@ def next_table(
     version, reports = table.version + 1 if table else 1, {}
     for seat in seats:
         known = table if table and seat.id in table.present else None
-        reports[seat.id] = Report(
+        reports[seat.id] = MemberReport(
             *(seat, (version, seats[0].id), known.id if known else 0, known, 0.0),
             is_effective=bool(known),
             is_serving=bool(known),
@@ -48,7 +48,7 @@ def next_table(
         )
     began, survey = process_time(), Survey(reports=reports, alive=reports)
     verdict = judge(survey)
-    assert isinstance(verdict, Verdict), verdict
+    assert isinstance(verdict, MayServe), verdict
     return planner.plan(verdict, survey, version << NONCE_BITS, 0.0).table, process_time() - began
 
 

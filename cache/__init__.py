@@ -48,6 +48,7 @@ from cache.errors import (
     WrongTypeError,
 )
 from cache.runtime.exports import lazily
+from cache.runtime.version import __version__ as __version__
 from cache.values.durations import DEFAULT
 
 if TYPE_CHECKING:
@@ -72,7 +73,6 @@ if TYPE_CHECKING:
     from cache.values.serializers import SignedPickle
     from cache.values.value_types import ValueType
 
-__version__ = "0.1.0"
 
 __all__ = [
     "BEGINNING",

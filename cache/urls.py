@@ -104,7 +104,7 @@ def _open(target: Any, value_type: Any, options: dict[str, Any]) -> Cache[Any]:
             raise ConfigError("value_type and serializer: give one of them")
         options["serializer"] = ValueType(value_type)
     if not isinstance(target, str):
-        from cache.cluster.urls import from_config  # noqa: PLC0415  # heavy
+        from cache.openings.cluster_urls import from_config  # noqa: PLC0415  # heavy
 
         return from_config(target, options)
     parts = split_url(target)
@@ -118,7 +118,7 @@ def _open(target: Any, value_type: Any, options: dict[str, Any]) -> Cache[Any]:
 
 def cluster_config(url: str) -> ClusterConfig:
     """Return the configuration with which `open_cache` would open a `cluster://` URL."""
-    from cache.cluster.urls import read_url  # noqa: PLC0415  # heavy
+    from cache.openings.cluster_urls import read_url  # noqa: PLC0415  # heavy
 
     parts, folder = split_url(url), folder_of_tests()
     return (read_url(*stand_in(parts, {}, folder)) if folder else read_url(parts, {}))[0]
@@ -128,20 +128,20 @@ def _open_local(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
     from cache.backends.local.backend import TableBackend  # noqa: PLC0415
     from cache.backends.local.handle import TableHandle  # noqa: PLC0415
     from cache.backends.local.settings import TableSettings  # noqa: PLC0415
-    from cache.backends.local.store import EmptyStore, Store  # noqa: PLC0415
+    from cache.backends.local.store import EmptyStore, EntryTable  # noqa: PLC0415
 
     _require_no_place(parts)
     values = read_options(parts.scheme, parts.query, options, LOCAL_OPTIONS)
     # `null://` accepts the options of `local://`, so that changing one word switches a cache off.
     is_null = parts.scheme == "null"
     settings = TableSettings(**({} if is_null else values))
-    store = settings.new_store(EmptyStore if is_null else Store)
+    store = settings.new_store(EmptyStore if is_null else EntryTable)
     backend = TableBackend(store, settings.clock or SystemClock())
     return Cache(View(TableHandle(backend, settings), settings.seconds("ttl") or DEFAULT), backend)
 
 
 def _open_cluster(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
-    from cache.cluster.urls import from_url  # noqa: PLC0415  # heavy
+    from cache.openings.cluster_urls import from_url  # noqa: PLC0415  # heavy
 
     return from_url(parts, options)
 
@@ -153,7 +153,7 @@ def _open_redis(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
 
 
 def _open_client(parts: SplitResult, options: Mapping[str, Any]) -> Cache[Any]:
-    from cache.cluster.urls import client_from_url  # noqa: PLC0415  # heavy
+    from cache.openings.cluster_urls import client_from_url  # noqa: PLC0415  # heavy
 
     return client_from_url(parts, options)
 

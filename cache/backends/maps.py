@@ -25,9 +25,9 @@ from cache.values.serializers import Serializer
 
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
-    from cache.features.stores.calls import Home
+    from cache.features.stores.calls import StoreLoop
     from cache.features.stores.config import StoreConfig
-    from cache.features.stores.database import Database
+    from cache.features.stores.database import MapDatabase
     from cache.features.stores.names import UnusedStores
 
 # ruff: noqa: PLC0415  (a plain cache loads no stores, and a short script opens it)
@@ -60,21 +60,21 @@ class Maps:
         self.backend = backend
         self.config = config
         self.processors = processors or Processors()
-        self.databases: dict[str, Database] = {}
+        self.databases: dict[str, MapDatabase] = {}
         self.writes_databases = any(one.write for one in filter(None, config.stores.values()))
-        self._home: Home | None = None
+        self._home: StoreLoop | None = None
         self._unused: UnusedStores | None = None
         self._is_closing = False
         if any(config.stores.values()):
-            from cache.features.stores.calls import Home
-            from cache.features.stores.database import Database
+            from cache.features.stores.calls import StoreLoop
+            from cache.features.stores.database import MapDatabase
             from cache.features.stores.names import UnusedStores
 
             self._unused = UnusedStores(config.stores, self._has_entries, filled_maps)
-            self._home = home = Home(backend.tasks, self._background_loop, self._keep_flushing)
+            self._home = home = StoreLoop(backend.tasks, self._background_loop, self._keep_flushing)
             stores = {name: one for name, one in config.stores.items() if one is not None}
             self.databases = {
-                name: Database(backend, name, one, home) for name, one in stores.items()
+                name: MapDatabase(backend, name, one, home) for name, one in stores.items()
             }
 
     def open(self, name: str, **options: Any) -> Handle:  # Any: the options of `handle`

@@ -11,6 +11,7 @@ from cache.cli.backups import backup, restore
 from cache.cli.dashboard import dashboard, print_token
 from cache.cli.data import delete, get, incr, set_
 from cache.cli.entities import entities
+from cache.cli.importing import import_dumps
 from cache.cli.inspecting import drain, forget, ready, stats
 from cache.cli.joins import approve, pending, reject
 from cache.cli.moving import move
@@ -72,5 +73,5 @@ for command in (node, members, stats, raft, ready, drain, get, set_, delete, inc
     cli.add_command(command)
 for command in (pending, approve, reject, dashboard, print_token, maps, keys, top, events, explain):
     cli.add_command(command)
-for command in (worker, forget, backup, restore):
+for command in (worker, forget, backup, restore, import_dumps):
     cli.add_command(command)

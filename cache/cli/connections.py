@@ -1,20 +1,20 @@
-"""`Connections`: a command's way to members. Unlike a `ClusterClient`, it loads no map and no routes."""
+"""`MemberConnections`: reaches members. Unlike a `ClusterClient`, it loads no map and no routes."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from cache.cluster.client.endpoint import Endpoint
-from cache.cluster.client.member import RemoteMember
+from cache.cluster.client.remote_member import RemoteMember
 from cache.cluster.config import ClusterConfig, TlsConfig
 from cache.cluster.config.checks import check_address
 from cache.cluster.ids import Address
-from cache.cluster.system import system_environment
-from cache.cluster.transport.tls import client_context
+from cache.cluster.net.system import system_environment
+from cache.cluster.net.tls import client_context
 from cache.runtime.metrics import Metrics
 
 
-class Connections:
+class MemberConnections:
     """Connects to each member at the first request to it. `tls` has paths by field of `TlsConfig`."""
 
     def __init__(

@@ -72,7 +72,7 @@ def dashboard(
 @click.command("token")
 def print_token() -> None:
     """Print this user's token for the dashboard of a member that has no --http-token."""
-    from cache.cluster.credentials import user_token
+    from cache.cluster.net.credentials import user_token
 
     async def show() -> None:
         say(user_token())

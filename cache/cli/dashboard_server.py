@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Final
 
-from cache.cli.members import Members
+from cache.cli.members import TargetMembers
 from cache.cli.options import Target
 from cache.cli.outcome import NO_CONNECTION, fail, say
 from cache.cluster.config.cluster import check_http
@@ -40,7 +40,7 @@ async def serve(
     """Serve until SIGINT or SIGTERM. Exit at once if there is neither a cluster nor durable work."""
     check_http(Address(bind), token)
     async with AsyncExitStack() as stack:
-        members = Members(target, member_timeout=REQUEST_TIMEOUT)
+        members = TargetMembers(target, member_timeout=REQUEST_TIMEOUT)
         stack.push_async_callback(members.close)
         if work is not None:
             stack.push_async_callback(work.close)

@@ -35,7 +35,7 @@ def entities(
     app: App,
 ) -> None:
     """List the stored entities, or delete the state of those with NAMES such as Account/ada."""
-    from cache.durable.data.queries import FindEntities
+    from cache.database.jobs.queries import FindEntities
 
     if action == "delete":
         if not names or prefix or after or not all("/" in name[1:-1] for name in names):

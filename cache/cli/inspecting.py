@@ -17,9 +17,9 @@ from cache.cli.tables import count, duration, table
 from cache.errors import ClosedError, IndeterminateError, UnavailableError
 
 if TYPE_CHECKING:
-    from cache.cli.members import Members
+    from cache.cli.members import TargetMembers
     from cache.cli.visit import Visit
-    from cache.cluster.client.member import RemoteMember
+    from cache.cluster.client.remote_member import RemoteMember
 
 READY_INTERVAL: Final = 0.2
 """Seconds between two checks of `cache ready --wait`."""
@@ -95,7 +95,7 @@ def ready(wait: float, *, for_restart: bool, no_data: bool, target: Target) -> N
         raise SystemExit(NOT_FOUND)
 
 
-async def _ready(members: Members, wait: float, *, for_restart: bool, no_data: bool) -> str:
+async def _ready(members: TargetMembers, wait: float, *, for_restart: bool, no_data: bool) -> str:
     """Return a description of the unfinished work, or "" if the member is ready."""
     deadline = time.monotonic() + wait
     while True:

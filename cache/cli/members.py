@@ -10,9 +10,9 @@ from cache.cluster.monitoring.observer import Observer
 from cache.errors import ClosedError, IndeterminateError, JoinRefusedError, UnavailableError
 
 if TYPE_CHECKING:
-    from cache.cli.connections import Connections
+    from cache.cli.connections import MemberConnections
     from cache.cli.visit import Visit
-    from cache.cluster.client.member import RemoteMember
+    from cache.cluster.client.remote_member import RemoteMember
     from cache.values.keys import Key
 
 # Any: MessagePack values, in this whole module.
@@ -24,13 +24,13 @@ NO_RESPONSE: Final = (UnavailableError, IndeterminateError, JoinRefusedError)
 """The errors of a member that is absent, does not respond, or belongs to another cluster."""
 
 
-class Members:
+class TargetMembers:
     """Reaches the member at `target.at`, or an application: its workers with `peers`, or else its store."""
 
     def __init__(self, target: Target, *, member_timeout: float = MEMBER_TIMEOUT) -> None:
         self._target = target
         self._member_timeout = min(member_timeout, target.timeout)
-        self._connections: Connections | None = None
+        self._connections: MemberConnections | None = None
         self._visit: Visit | None = None
         self.observer = Observer(self.inspect, self._seeds)
 
@@ -84,9 +84,9 @@ class Members:
 
             self._visit = self._visit or Visit(target.app, target.directory, target.timeout)
             return self._visit
-        from cache.cli.connections import Connections
+        from cache.cli.connections import MemberConnections
 
-        self._connections = self._connections or Connections(
+        self._connections = self._connections or MemberConnections(
             cluster_name=target.cluster_name, secret=target.secret, tls=target.tls
         )
         return self._connections.member(address, timeout=timeout)

@@ -114,7 +114,7 @@ class Target:
 
 
 def _place_of(app: str, directory: str | None) -> Place:
-    from cache.cluster.discovery.siblings import Siblings
+    from cache.cluster.config.siblings import Siblings
     from cache.store.folder import Place
 
     return Place.of(Siblings(app, directory).app, directory, None, None)

@@ -14,8 +14,8 @@ from typing import Any, Final
 from cache.cli.inspecting import describe_receipt
 from cache.cli.outcome import INTERRUPTED, NOT_FOUND, OK, USAGE, fail, say
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.hosting.post import Post
 from cache.cluster.hosting.settings import runs_apart
+from cache.daemon.duties import MemberProcess
 from cache.errors import ClosedError
 from cache.runtime.scope import Scope
 from cache.runtime.threads import reserve_standard_descriptors
@@ -35,7 +35,9 @@ class NodeProcess:
         self, config: ClusterConfig, *, has_workers: bool, as_json: bool, stop_at_eof: bool
     ) -> None:
         has_ports = config.is_one_host and (config.resp_bind or config.http_bind)
-        self._post = Post(config) if has_workers and (has_ports or runs_apart(config)) else None
+        self._post = (
+            MemberProcess(config) if has_workers and (has_ports or runs_apart(config)) else None
+        )
         self._config = config
         self._as_json = as_json
         self._stop_at_eof = stop_at_eof

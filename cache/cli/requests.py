@@ -9,14 +9,14 @@ from cache.cli.options import Target
 from cache.cli.outcome import NO_CONNECTION, fail, run
 
 if TYPE_CHECKING:
-    from cache.cli.members import Members
+    from cache.cli.members import TargetMembers
     from cache.cli.visit import Visit
-    from cache.cluster.client.member import RemoteMember
+    from cache.cluster.client.remote_member import RemoteMember
 
 T = TypeVar("T")
 
 
-def observe(target: Target, read: Callable[[Members], Awaitable[T]]) -> T:
+def observe(target: Target, read: Callable[[TargetMembers], Awaitable[T]]) -> T:
     """Return the result of `read`, which must change nothing. A timeout is reported as no connection."""
     return run(_use(target, lambda members: _or_exit(target, read(members))))
 
@@ -24,16 +24,16 @@ def observe(target: Target, read: Callable[[Members], Awaitable[T]]) -> T:
 def call_member(target: Target, request: Callable[[RemoteMember | Visit], Awaitable[T]]) -> T:
     """Return the result of `request` at the first member that responds."""
 
-    async def call_first(members: Members) -> T:
+    async def call_first(members: TargetMembers) -> T:
         return await request(await _or_exit(target, members.first()))
 
     return run(_use(target, call_first))
 
 
-async def _use(target: Target, work: Callable[[Members], Awaitable[T]]) -> T:
-    from cache.cli.members import Members
+async def _use(target: Target, work: Callable[[TargetMembers], Awaitable[T]]) -> T:
+    from cache.cli.members import TargetMembers
 
-    members = Members(target)
+    members = TargetMembers(target)
     try:
         return await work(members)
     finally:

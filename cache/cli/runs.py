@@ -34,7 +34,7 @@ ERROR_LENGTH_MAX: Final = 80
 VALUE_LENGTH_MAX: Final = 500
 
 
-class Change(NamedTuple):
+class RunAction(NamedTuple):
     """A method of `Run` and `Runs`, and the words for its outcomes."""
 
     method: str
@@ -45,10 +45,10 @@ class Change(NamedTuple):
     options: Mapping[str, bool] = {}
 
 
-CANCEL: Final = Change("cancel", "cancelled", "has already ended")
-SEND: Final = Change("send", "signalled", "has already ended")
-PURGE: Final = Change("purge", "purged", "is not finished", ("done", "failed", "cancelled"))
-RETRY: Final = Change(
+CANCEL: Final = RunAction("cancel", "cancelled", "has already ended")
+SEND: Final = RunAction("send", "signalled", "has already ended")
+PURGE: Final = RunAction("purge", "purged", "is not finished", ("done", "failed", "cancelled"))
+RETRY: Final = RunAction(
     "retry",
     "retried",
     "has not failed, or is a step, which only its workflow can retry",
@@ -188,7 +188,7 @@ def runs() -> None:
 @app_option
 def list_(*, limit: int, as_json: bool, app: App, **given: Any) -> None:
     """Show the latest runs, and the number of runs in each state."""
-    from cache.durable.runs import PAGE_MAX
+    from cache.database.jobs.queries import PAGE_MAX
 
     async def read() -> tuple[list[RunStatus], dict[str, dict[str, int]]]:
         selected, found = app.runs(**given), list["RunStatus"]()
@@ -371,7 +371,7 @@ def say_records(value: object) -> None:
 
 
 def _change_selected(
-    change: Change, *, run_ids: Sequence[str], is_all: bool, app: App, **given: Any
+    change: RunAction, *, run_ids: Sequence[str], is_all: bool, app: App, **given: Any
 ) -> None:
     has_condition = any(value is not None for value in given.values())
     if bool(run_ids) + has_condition + is_all != 1:
@@ -387,7 +387,7 @@ def _change_selected(
     return _say_count(on_app(app, change_all), change)
 
 
-def _change_each(app: App, run_ids: Sequence[str], change: Change, *arguments: object) -> None:
+def _change_each(app: App, run_ids: Sequence[str], change: RunAction, *arguments: object) -> None:
     """Exit with 1 if a run is unknown, or was not changed."""
 
     async def change_all() -> int:
@@ -407,13 +407,13 @@ def _change_each(app: App, run_ids: Sequence[str], change: Change, *arguments: o
         raise SystemExit(NOT_FOUND)
 
 
-def _say_count(count: int, change: Change) -> None:
+def _say_count(count: int, change: RunAction) -> None:
     say(f"{count:,} {'run' if count == 1 else 'runs'} {change.done}")
 
 
 def _detail(status: RunStatus, length_max: int | None = ERROR_LENGTH_MAX) -> str:
     """Return the step, the progress, the reason to wait and the error of a run, as far as it has them."""
-    from cache.durable.statuses import WAITS
+    from cache.database.jobs.statuses import WAITS
 
     parts = [f"in {status.step}"] if status.step and status.state == "running" else []
     if (progress := status.progress) is not None and status.state != "done":

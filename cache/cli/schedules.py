@@ -38,8 +38,8 @@ def schedules(action: str, name: str | None, *, as_json: bool, app: App) -> None
 
 
 def _show(app: App, *, as_json: bool) -> None:
-    from cache.durable.data.queries import ReadDuties
-    from cache.durable.statuses import SingletonStatus
+    from cache.database.jobs.queries import ReadDuties
+    from cache.database.jobs.statuses import SingletonStatus
 
     async def read() -> tuple[list[ScheduleStatus], list[SingletonStatus]]:
         duties = await app._session.running().call(ReadDuties())

@@ -288,7 +288,7 @@ def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> Clu
     """
     from cache.cluster.config import MapPolicy
     from cache.cluster.config.checks import check_address
-    from cache.cluster.urls import read_url
+    from cache.openings.cluster_urls import read_url
 
     parts = split_url(url)
     if parts.scheme != "cluster":
@@ -315,7 +315,7 @@ def _config(url: str, settings: dict[str, Any], map_ttls: dict[str, Any]) -> Clu
 
 def _is_overridden(option: str, given: dict[str, Any]) -> bool:
     """Return whether the command line replaces an option of the URL."""
-    from cache.cluster.urls import DISCOVERIES
+    from cache.openings.cluster_urls import DISCOVERIES
 
     kind = option.partition(".")[0]
     if kind in DISCOVERIES and "discovery" in given:
@@ -326,7 +326,7 @@ def _is_overridden(option: str, given: dict[str, Any]) -> bool:
 
 def _setting_of(option: str) -> str:
     """Return the setting that an option of a URL determines: `secret` for `secret_file`."""
-    from cache.cluster.urls import ALIASES
+    from cache.openings.cluster_urls import ALIASES
 
     return ALIASES.get(option, option.removesuffix("_env").removesuffix("_file"))
 

@@ -6,13 +6,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
-from cache.backends.host import Host
 from cache.cluster.client.methods import call_method
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.siblings import Siblings
-from cache.cluster.monitoring.host_status import HostReporter
+from cache.cluster.config.siblings import Siblings
+from cache.cluster.hosting.host import Host
+from cache.cluster.hosting.host_status import HostReporter
 from cache.errors import ConfigError
 from cache.features.drivers import drive
+from cache.openings.nodes import node_of_host
 
 # Any: MessagePack values, in this whole module.
 
@@ -26,7 +27,7 @@ class Visit:
 
     def __init__(self, app: str, directory: str | None, timeout: float) -> None:
         config = ClusterConfig.local(discovery=Siblings(app, directory), operation_timeout=timeout)
-        self._host = Host(config, is_visit=True)
+        self._host = Host(config, node_of_host, is_visit=True)
         self._reports = HostReporter(self._host)
 
     async def call(self, map_name: str, method: str, **arguments: object) -> Any:

@@ -63,12 +63,12 @@ def worker(
     finished. SIGTERM or Ctrl-C lets
     running tasks finish, and a second one stops at once.
     """
-    from cache.durable.supervisor.messages import Settings, names_in
+    from cache.durable.supervisor.messages import WorkerSettings, names_in
     from cache.durable.supervisor.supervisor import supervise
     from cache.runtime.system.machine import processor_count
 
     sys.path.insert(0, str(Path.cwd()))
-    settings = Settings(
+    settings = WorkerSettings(
         loader="cache.durable.supervisor.loading:import_app",
         arguments=[target],
         processes=processes or processor_count(),

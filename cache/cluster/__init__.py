@@ -8,11 +8,22 @@ from typing import TYPE_CHECKING
 from cache.runtime.exports import lazily
 
 if TYPE_CHECKING:
-    from cache.cluster.admission.requests import JoinRequest
-    from cache.cluster.calls.near_settings import MapStats, NearCache
     from cache.cluster.client.client import ClientStats, ClusterClient
-    from cache.cluster.client.member import RemoteMember
-    from cache.cluster.cluster_events import (
+    from cache.cluster.client.near_settings import MapStats, NearCache
+    from cache.cluster.client.remote_member import RemoteMember
+    from cache.cluster.config import (
+        ClusterConfig,
+        ConsistentConfig,
+        GossipConfig,
+        LimitsConfig,
+        MapPolicy,
+        MapStore,
+        StoreConfig,
+        TlsConfig,
+    )
+    from cache.cluster.config.discovery import Discovery, Presence
+    from cache.cluster.config.siblings import Siblings, siblings_config
+    from cache.cluster.events import (
         ClusterEvent,
         ClusterEvents,
         JoinDecided,
@@ -24,37 +35,26 @@ if TYPE_CHECKING:
         PartitionMoved,
         SplitMerged,
     )
-    from cache.cluster.config import (
-        ClusterConfig,
-        ConsistentConfig,
-        GossipConfig,
-        LimitsConfig,
-        MapPolicy,
-        MapStore,
-        StoreConfig,
-        TlsConfig,
-    )
-    from cache.cluster.consistent.consistent import Consistent
-    from cache.cluster.consistent.election import ConsistentElection, Leader
-    from cache.cluster.consistent.lock import ConsistentLock
-    from cache.cluster.consistent.log import ConsistentLog, LogPage, LogRecord
-    from cache.cluster.consistent.map import ConsistentMap, ConsistentRegister, Versioned
-    from cache.cluster.consistent.numbers import ConsistentCounter, ConsistentIds, ConsistentLatch
-    from cache.cluster.consistent.semaphore import ConsistentSemaphore
-    from cache.cluster.discovery.base import Discovery, Presence
-    from cache.cluster.discovery.callback import PeersFunction
-    from cache.cluster.discovery.dns import DnsPeers
-    from cache.cluster.discovery.etcd import EtcdPeers
-    from cache.cluster.discovery.file import PeersFile
-    from cache.cluster.discovery.finder import StaticPeers
-    from cache.cluster.discovery.siblings import Siblings, siblings_config
-    from cache.cluster.inspection import NodeStats
-    from cache.cluster.leaving import DrainReceipt
+    from cache.cluster.hosting.leaving import DrainReceipt
+    from cache.cluster.membership.discovery.callback import PeersFunction
+    from cache.cluster.membership.discovery.dns import DnsPeers
+    from cache.cluster.membership.discovery.etcd import EtcdPeers
+    from cache.cluster.membership.discovery.file import PeersFile
+    from cache.cluster.membership.discovery.finder import StaticPeers
+    from cache.cluster.membership.join_requests import JoinRequest
     from cache.cluster.membership.members import Member, MemberState
+    from cache.cluster.monitoring.inspection import NodeStats
     from cache.cluster.node import Node
     from cache.cluster.placement.table import Assignment, Row, Table
     from cache.cluster.raft.status import GroupInfo
     from cache.cluster.replication.healing import MergeReport
+    from cache.consistent.consistent import Consistent
+    from cache.consistent.election import ConsistentElection, Leader
+    from cache.consistent.lock import ConsistentLock
+    from cache.consistent.log import ConsistentLog, LogPage, LogRecord
+    from cache.consistent.map import ConsistentMap, ConsistentRegister, Versioned
+    from cache.consistent.numbers import ConsistentCounter, ConsistentIds, ConsistentLatch
+    from cache.consistent.semaphore import ConsistentSemaphore
     from cache.features.events import EntryEvent, EntryEvents, EventsMissed
     from cache.features.locks import LockToken
     from cache.features.processors import MutableEntry
@@ -156,10 +156,10 @@ __all__ = [
 __getattr__, __dir__ = lazily(
     __name__,
     {
-        "cluster.admission.requests": "JoinRequest",
+        "cluster.membership.join_requests": "JoinRequest",
         "cluster.client.client": "ClientStats ClusterClient",
-        "cluster.client.member": "RemoteMember",
-        "cluster.cluster_events": (
+        "cluster.client.remote_member": "RemoteMember",
+        "cluster.events": (
             "ClusterEvent ClusterEvents EventsMissed JoinDecided JoinRequested"
             " MemberJoined MemberLeft MemberSuspect PartitionLost PartitionMoved SplitMerged"
         ),
@@ -167,24 +167,24 @@ __getattr__, __dir__ = lazily(
             "ClusterConfig ConsistentConfig GossipConfig LimitsConfig"
             " MapPolicy MapStore StoreConfig TlsConfig"
         ),
-        "cluster.consistent.consistent": "Consistent",
-        "cluster.consistent.election": "ConsistentElection Leader",
-        "cluster.consistent.lock": "ConsistentLock",
-        "cluster.consistent.log": "ConsistentLog LogPage LogRecord",
-        "cluster.consistent.map": "ConsistentMap ConsistentRegister Versioned",
-        "cluster.consistent.numbers": "ConsistentCounter ConsistentIds ConsistentLatch",
-        "cluster.consistent.semaphore": "ConsistentSemaphore",
-        "cluster.discovery.base": "Discovery Presence",
-        "cluster.discovery.callback": "PeersFunction",
-        "cluster.discovery.dns": "DnsPeers",
-        "cluster.discovery.etcd": "EtcdPeers",
-        "cluster.discovery.file": "PeersFile",
-        "cluster.discovery.finder": "StaticPeers",
-        "cluster.discovery.siblings": "Siblings siblings_config",
-        "cluster.inspection": "NodeStats",
-        "cluster.leaving": "DrainReceipt",
+        "consistent.consistent": "Consistent",
+        "consistent.election": "ConsistentElection Leader",
+        "consistent.lock": "ConsistentLock",
+        "consistent.log": "ConsistentLog LogPage LogRecord",
+        "consistent.map": "ConsistentMap ConsistentRegister Versioned",
+        "consistent.numbers": "ConsistentCounter ConsistentIds ConsistentLatch",
+        "consistent.semaphore": "ConsistentSemaphore",
+        "cluster.config.discovery": "Discovery Presence",
+        "cluster.membership.discovery.callback": "PeersFunction",
+        "cluster.membership.discovery.dns": "DnsPeers",
+        "cluster.membership.discovery.etcd": "EtcdPeers",
+        "cluster.membership.discovery.file": "PeersFile",
+        "cluster.membership.discovery.finder": "StaticPeers",
+        "cluster.config.siblings": "Siblings siblings_config",
+        "cluster.monitoring.inspection": "NodeStats",
+        "cluster.hosting.leaving": "DrainReceipt",
         "cluster.membership.members": "Member MemberState",
-        "cluster.calls.near_settings": "MapStats NearCache",
+        "cluster.client.near_settings": "MapStats NearCache",
         "cluster.node": "Node",
         "cluster.placement.table": "Assignment Row Table",
         "cluster.raft.status": "GroupInfo",

@@ -7,7 +7,6 @@ hexadecimal digits.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from random import Random
 from typing import Final, NewType
 
@@ -40,11 +39,6 @@ STORE_DIGITS: Final = 8
 def new_member_id(name: str, rng: Random) -> MemberId:
     """Return the id of a new instance of the member called `name`."""
     return MemberId(f"{name}{GENERATION_SEPARATOR}{rng.getrandbits(64):016x}")
-
-
-def tagged_hostname(tags: Mapping[str, str]) -> str | None:
-    """Return the hash of the hostname in a member's `PROCESS_TAG`, or None if it has none."""
-    return tags.get(PROCESS_TAG, "").partition("@")[2] or None
 
 
 def member_name(member: MemberId) -> str:

@@ -1,4 +1,4 @@
-"""`Node`: the methods of every node. One of the classes in `parts/` is behind it."""
+"""`Node`: the methods of every node. A *part* from `hosting/` is behind it."""
 
 from __future__ import annotations
 
@@ -6,29 +6,29 @@ from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from cache.api import Cache
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.siblings import Siblings
-from cache.cluster.feed import COUNT_MAX
+from cache.cluster.config.siblings import Siblings
 from cache.features.views import View
+from cache.runtime.bounded_queue import COUNT_MAX
 from cache.values.durations import DEFAULT
 
 if TYPE_CHECKING:
-    from cache.cluster.admission.requests import JoinRequest
-    from cache.cluster.calls.near_settings import NearCache
-    from cache.cluster.cluster_events import ClusterEvents
-    from cache.cluster.consistent.consistent import Consistent
-    from cache.cluster.environment import Environment
+    from cache.cluster.client.near_settings import NearCache
+    from cache.cluster.events import ClusterEvents
+    from cache.cluster.hosting.host_part import HostPart
+    from cache.cluster.hosting.leaving import DrainReceipt
+    from cache.cluster.hosting.member_link import MemberLink
+    from cache.cluster.hosting.member_part import MemberPart
+    from cache.cluster.hosting.work_link import WorkLink
+    from cache.cluster.hosting.worker_part import WorkerPart
     from cache.cluster.ids import Address, MemberId
-    from cache.cluster.inspection import NodeStats
-    from cache.cluster.leaving import DrainReceipt
+    from cache.cluster.membership.join_requests import JoinRequest
     from cache.cluster.membership.members import Member
+    from cache.cluster.monitoring.inspection import NodeStats
     from cache.cluster.monitoring.observer import Observer
-    from cache.cluster.parts.host import HostPart
-    from cache.cluster.parts.member import MemberPart
-    from cache.cluster.parts.worker import WorkerPart
+    from cache.cluster.net.environment import Environment
     from cache.cluster.placement.table import Table
-    from cache.cluster.relay.link import MemberLink
     from cache.cluster.replication.healing import MergeReport
-    from cache.cluster.work_link import WorkLink
+    from cache.consistent.consistent import Consistent
     from cache.features.topics.plain import Topic, TopicCounts, TopicPattern
     from cache.features.topics.reliable import ReliableTopic
     from cache.values.entries import Processor
@@ -70,16 +70,18 @@ class Node:
         self, config: ClusterConfig, environment: Environment | None
     ) -> MemberPart | HostPart | WorkerPart:
         if environment is not None or not isinstance(config.discovery, Siblings):
-            from cache.cluster.parts.member import MemberPart
+            from cache.cluster.hosting.member_part import MemberPart
 
             return MemberPart(config, environment)
         if config.is_one_host:
-            from cache.backends.host import Host
+            from cache.cluster.hosting.host import Host
+            from cache.cluster.hosting.host_part import HostPart
 
-            return Host(config, node=self).part
-        from cache.cluster.hosting.worker import Worker
+            return HostPart(Host(config, lambda _: self))
+        from cache.cluster.hosting.worker import HostWorker
+        from cache.cluster.hosting.worker_part import WorkerPart
 
-        return Worker(config, node=self).part
+        return WorkerPart(HostWorker(config, lambda _: self))
 
     def __repr__(self) -> str:
         return f"<Node {self._part!r}>"

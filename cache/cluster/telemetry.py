@@ -16,24 +16,23 @@ from functools import partial
 from itertools import count
 from typing import Any, Final
 
-from cache.cluster.calls.backend import ClusterBackend
-from cache.cluster.calls.lines import Lines, PlainLines, Requests, checked
-from cache.cluster.calls.messages import Read, Run
-from cache.cluster.calls.router import is_narrowed
+from cache.cluster.client.backend import ClusterBackend
 from cache.cluster.client.client import ClusterClient
+from cache.cluster.client.connections import Connections, PlainLines, Requests, checked
+from cache.cluster.client.router import is_narrowed
+from cache.cluster.hosting.member_part import MemberPart
+from cache.cluster.hosting.services import Services
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.monitoring.histogram import BOUNDS
 from cache.cluster.monitoring.readings import BY_FUNCTION, BY_MAP, COUNTERS, GAUGES
 from cache.cluster.monitoring.status import Readings
+from cache.cluster.net.callbacks import Postponed, Receiver, after
+from cache.cluster.net.greetings import Traced
+from cache.cluster.net.messages import Reply, Request, encode_message
+from cache.cluster.net.rpc import Handler, Peer
 from cache.cluster.node import Node
-from cache.cluster.parts.member import MemberPart
+from cache.cluster.replication.call_messages import Read, RunOperations
 from cache.cluster.replication.messages import Replicate
-from cache.cluster.services import Services
-from cache.cluster.transport.callbacks import Postponed, Receiver, after
-from cache.cluster.transport.messages import Traced
-from cache.cluster.transport.rpc import Handler, Peer
-from cache.cluster.wire.messages import encode_message
-from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CacheError, CodecError, ConfigError
 from cache.features.backend import Backend
 from cache.features.entries.operations import Edits, Get, Put, Removals
@@ -56,7 +55,7 @@ __all__ = ["instrument"]
 INTERVAL: Final = 5.0
 """Seconds between two copies of the readings."""
 
-TRACED: Final = (Read, Run, Replicate)
+TRACED: Final = (Read, RunOperations, Replicate)
 """The requests that get spans. Background tasks send the others, and inherit a context only by accident."""
 
 TRACED_BYTES_MAX: Final = 64 << 10
@@ -208,7 +207,7 @@ class _Spans:
         """Trace the requests of a process that is no member, under both drivers."""
         lines = backend.lines
 
-        async def traced() -> Lines:
+        async def traced() -> Connections:
             plain = await lines()
             return (
                 _TracedLines(plain, self._send)
@@ -249,10 +248,12 @@ class _Spans:
 
 
 class _TracedLines(PlainLines):
-    """`Lines` for one traced call."""
+    """`Connections` for one traced call."""
 
     def __init__(
-        self, lines: Lines, send: Callable[[Address, Request], tuple[trace.Span | None, Request]]
+        self,
+        lines: Connections,
+        send: Callable[[Address, Request], tuple[trace.Span | None, Request]],
     ) -> None:
         self._lines = lines
         self._send = send

@@ -11,7 +11,7 @@ from functools import partial
 from threading import RLock
 from typing import Any, Final
 
-from cache.decorator.call import Call
+from cache.decorator.call import FunctionCall
 from cache.decorator.decisions import Decisions
 from cache.decorator.plan import Plan
 from cache.decorator.policy import REFRESHES_MAX
@@ -30,7 +30,7 @@ class BlockingCalls(Decisions[Future[Any]]):
     """Serves the calls of one sync function. `drive` runs its coroutines."""
 
     def __init__(self, plan: Plan) -> None:
-        super().__init__(plan, plan.view.requests, Call)
+        super().__init__(plan, plan.view.requests, FunctionCall)
         self._lock = RLock()  # guards `_refreshes`
         self._refreshes: dict[Key | None, Future[Any]] = {}
         self._threads: ThreadPoolExecutor | None = None

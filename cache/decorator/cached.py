@@ -26,9 +26,9 @@ from typing import (
 )
 
 from cache.decorator.blocking import BlockingCalls
-from cache.decorator.call import Call
+from cache.decorator.call import FunctionCall
 from cache.decorator.calls import AsyncCalls
-from cache.decorator.options import CachedOptions, Settings, check_options
+from cache.decorator.options import CachedOptions, CachedSettings, check_options
 from cache.decorator.plan import Args, Plan
 from cache.decorator.policy import CacheInfo
 from cache.errors import ConfigError
@@ -212,7 +212,7 @@ class BlockingCached(Decorated[BlockingCalls], Generic[P, R]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Return the value for these arguments. Raises the same errors as a call of `Cached`."""
         found: Any = self._calls.look(self._bound + args, kwargs)
-        value: R = drive(self._calls.serve(found)) if type(found) is Call else found
+        value: R = drive(self._calls.serve(found)) if type(found) is FunctionCall else found
         return value
 
     @overload
@@ -289,7 +289,7 @@ if TYPE_CHECKING:
 class AsyncDecorator:
     """Wraps functions in `Cached`, with the options given to `cached`."""
 
-    def __init__(self, cache: AsyncCache, settings: Settings) -> None:
+    def __init__(self, cache: AsyncCache, settings: CachedSettings) -> None:
         self._cache = cache
         self._settings = settings
 
@@ -320,7 +320,7 @@ class AsyncDecorator:
 class BlockingDecorator:
     """Wraps sync functions in `BlockingCached`, with the options given to `cached`."""
 
-    def __init__(self, cache: BlockingCache, settings: Settings) -> None:
+    def __init__(self, cache: BlockingCache, settings: CachedSettings) -> None:
         self._cache = cache
         self._settings = settings
 
@@ -406,7 +406,7 @@ def cached(
 
 def _planned(
     function: Any,  # Any: checked here
-    settings: Settings,
+    settings: CachedSettings,
     cache: AsyncCache | BlockingCache,
 ) -> tuple[Plan, type | None]:
     wrapper = type(function) if isinstance(function, (classmethod, staticmethod)) else None

@@ -1,4 +1,4 @@
-"""`Call`: one call of a cached function that was no plain hit. It is the load of its value."""
+"""`FunctionCall`: one call of a cached function that was no plain hit. It is the load of its value."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cache.decorator.arguments import ATOMS, COPIED
 from cache.decorator.plan import Args, Kwargs, Plan
 from cache.decorator.pools import load_pool
 from cache.features.backend import Backend
-from cache.features.entries.operations import Forget
+from cache.features.entries.operations import DropEntry
 from cache.features.loads.bypass import Bypass
 from cache.features.loads.loader import Load
 from cache.features.loads.results import Loaded, Result
@@ -29,7 +29,7 @@ from cache.values.sharing import REUSABLE
 PLAIN: Final = frozenset(ATOMS)
 
 
-class Call(Load):
+class FunctionCall(Load):
     """The call of a sync function by a blocking caller.
 
     Args:
@@ -113,7 +113,7 @@ class Call(Load):
             made.tags = loaded.checked_tags(self.tags)
         if self.is_reload and not stores and not self.transactions:
             # This is part of the shared load, because its first caller may leave, or return after the others.
-            forget = Forget(self.locate(), keeps_load=True)
+            forget = DropEntry(self.locate(), keeps_load=True)
             await self.requests.ask(self.backend.run(forget), is_write=True)
         return made
 
@@ -122,7 +122,7 @@ class Call(Load):
         raise NotImplementedError
 
 
-class AsyncCall(Call):
+class AsyncCall(FunctionCall):
     """The call of an async function."""
 
     is_blocking = False
@@ -133,7 +133,7 @@ class AsyncCall(Call):
         return await made if isawaitable(made) else made
 
 
-class ThreadCall(Call):
+class ThreadCall(FunctionCall):
     """The call of a sync function by an async caller. It would block the loop, and so has a thread."""
 
     is_blocking = False

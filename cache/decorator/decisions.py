@@ -22,15 +22,15 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from cache.decorator.call import Call
+from cache.decorator.call import FunctionCall
 from cache.decorator.plan import Args, Kwargs, Plan
 from cache.decorator.policy import FAULTS, Freshness
-from cache.decorator.removals import Removals
+from cache.decorator.removals import PendingRemovals
 from cache.decorator.tasks import Work
 from cache.errors import CodecError
 from cache.features import all_keys
 from cache.features.entries import reads
-from cache.features.entries.operations import Forget
+from cache.features.entries.operations import DropEntry
 from cache.features.loads.bypass import Bypass
 from cache.features.loads.results import Result
 from cache.features.requests import Requests
@@ -62,7 +62,7 @@ class Decisions(ABC, Generic[Refresh]):
         call_type: runs the function.
     """
 
-    def __init__(self, plan: Plan, requests: Requests, call_type: type[Call]) -> None:
+    def __init__(self, plan: Plan, requests: Requests, call_type: type[FunctionCall]) -> None:
         self._requests, self.call_type = requests, call_type
         self._needs_entry = plan.settings.needs_entry
         self._bypass = Bypass()
@@ -82,10 +82,10 @@ class Decisions(ABC, Generic[Refresh]):
         if self.call_type.is_blocking and not handle.runs_in_any_thread:
             self._read_at_once = _unknown
         self._read_here = self._read_at_once
-        self._removals = Removals(plan, self._requests, blocks=self.call_type.is_blocking)
+        self._removals = PendingRemovals(plan, self._requests, blocks=self.call_type.is_blocking)
 
     def look(self, args: Args, kwargs: Kwargs) -> Any:
-        """Return the value of a call if it is fresh and at hand. Otherwise return a `Call` for `serve`."""
+        """Return the value of a call if it is fresh and at hand. Otherwise return a `FunctionCall`."""
         key = self._key(args, kwargs)
         try:
             found: Any = UNKNOWN if self._policy.is_skipping else self._read_here(key, ABSENT)
@@ -103,7 +103,7 @@ class Decisions(ABC, Generic[Refresh]):
         freshness = self._policy.judge(entry)
         return entry.value if freshness is Freshness.FRESH else Due(entry, freshness)
 
-    def serve(self, call: Call) -> Coroutine[Any, Any, Any]:
+    def serve(self, call: FunctionCall) -> Coroutine[Any, Any, Any]:
         """Return the steps that give a call from `look` its value."""
         found, call.found = call.found, ABSENT
         if found is ABSENT:
@@ -114,7 +114,7 @@ class Decisions(ABC, Generic[Refresh]):
             return self._serve_old(call, *found)
         return self._serve_after_failed_read(call, found)
 
-    async def _serve_unread(self, call: Call) -> Any:
+    async def _serve_unread(self, call: FunctionCall) -> Any:
         if await self._removals.has_changed(call.own_key):
             return await self._serve_missing(call)
         try:
@@ -129,7 +129,7 @@ class Decisions(ABC, Generic[Refresh]):
         call.found = found
         return await self.serve(call)
 
-    async def _read(self, call: Call) -> Any:
+    async def _read(self, call: FunctionCall) -> Any:
         """Return what `_read_at_once` would, with whatever wait that takes, but load no row."""
         handle, codec = self._view.handle, self.plan.codec
         if self._needs_entry:
@@ -170,7 +170,7 @@ class Decisions(ABC, Generic[Refresh]):
 
     async def _forget(self, key: Key) -> bool:
         handle = self._view.handle
-        was_present = await handle.backend.run(Forget(self._view.at(key)))
+        was_present = await handle.backend.run(DropEntry(self._view.at(key)))
         handle.deletes += was_present
         return was_present
 
@@ -211,7 +211,7 @@ class Decisions(ABC, Generic[Refresh]):
 
     # -- misses ------------------------------------------------------------------------------
 
-    async def _serve_missing(self, call: Call, min_ttl: float = 0.0) -> Any:
+    async def _serve_missing(self, call: FunctionCall, min_ttl: float = 0.0) -> Any:
         self.counts.misses += 1
         try:
             result = await call.result(min_ttl)
@@ -221,7 +221,7 @@ class Decisions(ABC, Generic[Refresh]):
             return await self._serve_after_failed_load(call, error)
         return result.value if result.fault is None else self._value(call, result)
 
-    def _value(self, call: Call, result: Result) -> Any:
+    def _value(self, call: FunctionCall, result: Result) -> Any:
         """Return the caller's value, and report why its own result was not stored."""
         value = result.value if result.raw is not None else self.plan.for_caller(result.value)
         if result is call.made and isinstance(result.fault, FAULTS):
@@ -230,25 +230,25 @@ class Decisions(ABC, Generic[Refresh]):
             self._policy.log_unstorable(call.own_key, result.fault)
         return value
 
-    async def _serve_after_failed_load(self, call: Call, error: Exception) -> Any:
+    async def _serve_after_failed_load(self, call: FunctionCall, error: Exception) -> Any:
         """Return the function's result although the cache failed during the load."""
         self._policy.cache_failed(error)
         if call.made is not None:  # The function has returned.
             return self._value(call, call.made)
         return await self._serve_without_cache(call)
 
-    async def _serve_after_failed_read(self, call: Call, error: Exception) -> Any:
+    async def _serve_after_failed_read(self, call: FunctionCall, error: Exception) -> Any:
         self._policy.read_failed(error)
         return await self._serve_without_cache(call)
 
-    async def _serve_skipping(self, call: Call) -> Any:
+    async def _serve_skipping(self, call: FunctionCall) -> Any:
         self.counts.misses += 1
         self.counts.failures += 1
         if self._policy.is_probe_due():
             self._run_soon(None, partial(self._probe, call.key))
         return await self._serve_without_cache(call)
 
-    async def _serve_without_cache(self, call: Call) -> Any:
+    async def _serve_without_cache(self, call: FunctionCall) -> Any:
         """Call the function once for all callers in this process that wait for the key."""
         call.go_by(self._bypass)
         return self._value(call, await call.result())
@@ -264,7 +264,9 @@ class Decisions(ABC, Generic[Refresh]):
 
     # -- old values --------------------------------------------------------------------------
 
-    async def _serve_old(self, call: Call, entry: CacheEntry[Any], freshness: Freshness) -> Any:
+    async def _serve_old(
+        self, call: FunctionCall, entry: CacheEntry[Any], freshness: Freshness
+    ) -> Any:
         """Reload a value that is due. Return the new value if the caller gets one in time, else the old.
 
         The old value ages while the caller waits, so it is judged again after each wait.
@@ -296,7 +298,7 @@ class Decisions(ABC, Generic[Refresh]):
         return entry.value if value is ABSENT else value
 
     async def _start_reload(
-        self, call: Call, min_ttl: float, freshness: Freshness
+        self, call: FunctionCall, min_ttl: float, freshness: Freshness
     ) -> Refresh | None:
         """Start a reload in the background, and return what the caller may wait for.
 
@@ -305,7 +307,7 @@ class Decisions(ABC, Generic[Refresh]):
         """
         later = call.again()  # This call may go on to a load of its own.
 
-        async def reload() -> tuple[Call, Any]:
+        async def reload() -> tuple[FunctionCall, Any]:
             return call, await self._try_reload(later, min_ttl)
 
         asks = call.waits_for_commit and "django.db" in sys.modules
@@ -319,13 +321,15 @@ class Decisions(ABC, Generic[Refresh]):
             f"unstored {call.key!r}", partial(self._load_unstored, call, call.again())
         )
 
-    async def _load_unstored(self, starter: Call, call: Call) -> tuple[Call, Any]:
+    async def _load_unstored(
+        self, starter: FunctionCall, call: FunctionCall
+    ) -> tuple[FunctionCall, Any]:
         call.go_by(Bypass())
         with suppress(Exception):  # The reload after the commit reports it.
             return starter, self._value(call, await call.result())
         return starter, ABSENT
 
-    async def _await_reload(self, call: Call, refresh: Refresh, seconds: float) -> Any:
+    async def _await_reload(self, call: FunctionCall, refresh: Refresh, seconds: float) -> Any:
         """Return the value after a background reload, or `ABSENT` if there is none within `seconds`."""
         if (outcome := await self._wait_for(refresh, seconds)) is ABSENT:
             return ABSENT
@@ -339,7 +343,9 @@ class Decisions(ABC, Generic[Refresh]):
             self._policy.cache_failed(error)
             return ABSENT
 
-    async def _try_reload(self, call: Call, min_ttl: float, expires_at: float = math.inf) -> Any:
+    async def _try_reload(
+        self, call: FunctionCall, min_ttl: float, expires_at: float = math.inf
+    ) -> Any:
         """Reload a value. On an error, pause reloads of its key and return `ABSENT`.
 
         After `expires_at`, the caller has no old value to return, so an error ends the call like a miss.

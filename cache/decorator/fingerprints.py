@@ -18,7 +18,7 @@ from typing import Any, Final  # The attributes of any callable.
 from cache.decorator.arguments import canonical_text
 from cache.decorator.bytecode import changed_names, described, read_attributes
 from cache.decorator.identity import attributes_of
-from cache.decorator.options import Settings
+from cache.decorator.options import CachedSettings
 from cache.values.annotations import UNRESOLVED, annotated_function, evaluate, is_typed_dict, kinds
 from cache.values.bounds import CONTAINERS
 from cache.values.codec import FINGERPRINT_BYTES, FINGERPRINT_IDENTITY_BYTES, FINGERPRINTED
@@ -34,7 +34,7 @@ def fingerprint_of(namespaces: tuple[str, ...], identity: str, code: bytes) -> b
     return start + blake2b(whose + code, digest_size=FINGERPRINT_BYTES - len(start)).digest()
 
 
-def code_digest(function: Any, settings: Settings) -> bytes:
+def code_digest(function: Any, settings: CachedSettings) -> bytes:
     """Return what changes with an edit of a function, its wrappers or its key function; or its `version`.
 
     Comments, docstrings and the place of the file do not count. Neither do the globals that it uses.

@@ -112,7 +112,7 @@ def attributes_of(value: object) -> dict[str, object]:
 
 
 class Definition:
-    """The code of a function and of its wrappers, their captured values, and its `Settings.storage`."""
+    """The code of a function and of its wrappers, their captured values, and its `CachedSettings.storage`."""
 
     def __init__(self, function: Any, storage: object) -> None:  # Any: attributes of any callable
         self._storage = storage

@@ -1,4 +1,4 @@
-"""The decorator's options, as users write them (`CachedOptions`) and after validation (`Settings`)."""
+"""The decorator's options, as users write them (`CachedOptions`) and after validation (`CachedSettings`)."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class CachedOptions(TypedDict, total=False):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
+class CachedSettings:
     """Validated options. Durations are in seconds."""
 
     ttl: float | Default | None
@@ -99,7 +99,7 @@ class Settings:
         return self.ttl, self.grace, self.none_ttl, self.skip_none, set(self.tags), self.copy
 
 
-def check_options(options: CachedOptions) -> Settings:
+def check_options(options: CachedOptions) -> CachedSettings:
     """Validate the options.
 
     Raises:
@@ -112,7 +112,7 @@ def check_options(options: CachedOptions) -> Settings:
         raise TypeError(f"cached() has no option {unknown[0]!r}; it has: {known}")
     ttl = options.get("ttl", DEFAULT)
     stale = _seconds("stale", options.get("stale"))
-    settings = Settings(
+    settings = CachedSettings(
         ttl=ttl if isinstance(ttl, Default) else _parsed("ttl", ttl),
         key=options.get("key"),
         version=options.get("version"),
@@ -158,7 +158,7 @@ def _checked_tags(tags: Sequence[str]) -> tuple[str, ...]:
     return tuple(tags)
 
 
-def _check_together(settings: Settings) -> None:
+def _check_together(settings: CachedSettings) -> None:
     if not isinstance(settings.version, str | int | None):
         raise ConfigError(f"version={settings.version!r:.80}: must be text or an integer")
     if not 0 <= settings.early < math.inf:

@@ -12,8 +12,8 @@ from cache.decorator.arguments import Arguments
 from cache.decorator.fingerprints import code_digest, fingerprint_of
 from cache.decorator.identity import Definition
 from cache.decorator.keys import KeyMaker, Template
-from cache.decorator.options import Settings
-from cache.decorator.policy import FAULTS, Policy
+from cache.decorator.options import CachedSettings
+from cache.decorator.policy import FAULTS, FreshnessPolicy
 from cache.errors import CodecError, ConfigError
 from cache.features.handle import Codec
 from cache.features.views import View
@@ -36,13 +36,13 @@ class Plan:
     """
 
     def __init__(
-        self, function: Callable[..., Any], settings: Settings, *, is_method: bool, view: View
+        self, function: Callable[..., Any], settings: CachedSettings, *, is_method: bool, view: View
     ) -> None:
         self.function = function
         self.name: str = getattr(function, "__qualname__", None) or repr(type(function))
         self.settings = settings
         self.is_method = is_method
-        self.policy = Policy(settings, self.name)
+        self.policy = FreshnessPolicy(settings, self.name)
         self.view, handle = view, view.handle
         self._check_lifetime()
         full_name = f"{getattr(function, '__module__', None)}.{self.name}"
@@ -79,7 +79,7 @@ class Plan:
         self._function_errors: WeakSet[BaseException] = WeakSet()
 
     def _check_lifetime(self) -> None:
-        """Raise `ConfigError` if a new value may look stale, because `Policy` judges by the seconds left."""
+        """Raise `ConfigError` if a new value may look stale, because its age follows from its ttl."""
         ttl, grace = self.settings.ttl, self.settings.grace
         if not isinstance(ttl, float):
             return

@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
-from cache.decorator.options import Settings
+from cache.decorator.options import CachedSettings
 from cache.errors import NO_RESPONSE, IndeterminateError, LoaderError, RejectedError
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.outages import KnownOutageError
@@ -100,13 +100,13 @@ class Freshness(enum.Enum):
     EXPIRED = "load a new one, and never return it"
 
 
-class Policy:
+class FreshnessPolicy:
     """Decides freshness, times to live and reload pauses for one function, and logs its failures.
 
     Threads share it without a lock, because each change is one step, and a race only moves a pause.
     """
 
-    def __init__(self, settings: Settings, function_name: str) -> None:
+    def __init__(self, settings: CachedSettings, function_name: str) -> None:
         self.settings = settings
         self.counts = Counts()
         self.load_seconds = 0.0

@@ -1,4 +1,4 @@
-"""`Removals`: one function's invalidations inside Django's open transactions.
+"""`PendingRemovals`: one function's invalidations inside Django's open transactions.
 
 Until the commit, others can store a value from the old rows. So the commit repeats each removal, and until
 then the transaction itself reads none of those keys.
@@ -20,7 +20,7 @@ from cache.runtime.transactions import CONNECTIONS, Transactions, transactions_o
 from cache.values.keys import Key
 
 
-class Removals:
+class PendingRemovals:
     """Only Django's commit hooks keep its records alive. A rollback drops the hooks, and so the records."""
 
     def __init__(self, plan: Plan, requests: Requests, *, blocks: bool) -> None:

@@ -1,13 +1,20 @@
 """Durable work without a broker: background tasks, cron, singletons, workflows and entities."""
 
+from cache.database.config import AppConfig
+from cache.database.jobs.cron import Tick
+from cache.database.jobs.placement import Workers
+from cache.database.jobs.rows import RunState, Why
+from cache.database.jobs.statuses import (
+    Progress,
+    RunStatus,
+    ScheduleStatus,
+    SingletonStatus,
+    StepStatus,
+)
 from cache.durable.app import App
 from cache.durable.check import Difference
-from cache.durable.config import AppConfig
-from cache.durable.cron import Tick
-from cache.durable.data.rows import RunState, Why
 from cache.durable.declaring import TaskOptions
 from cache.durable.entities import Entities, Entity, task
-from cache.durable.placement import Workers
 from cache.durable.ready import (
     CommandError,
     CommandResult,
@@ -20,7 +27,6 @@ from cache.durable.ready import (
 from cache.durable.reports import Report
 from cache.durable.runs import Run, Runs
 from cache.durable.schedules import Schedules
-from cache.durable.statuses import Progress, RunStatus, ScheduleStatus, SingletonStatus, StepStatus
 from cache.durable.steps import (
     call_id,
     emit,

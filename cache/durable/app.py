@@ -13,27 +13,27 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
+from cache.database.client import DatabaseClient
+from cache.database.config import AppConfig, check_name, check_run_id
+from cache.database.jobs.cron import Schedule, Tick
+from cache.database.jobs.declarations import ReadDeclaration
+from cache.database.jobs.queries import CountRuns, ReadRuns, ReadSteps
+from cache.database.jobs.statuses import RunStatus, StepStatus, timeline_of
+from cache.database.jobs.tables import unknown_run
+from cache.database.memory import InMemory
+from cache.database.moving import Moved, move_work
 from cache.durable.bridge import Bridge
 from cache.durable.catalog import Catalog, EntitySpec, TaskSpec
 from cache.durable.check import Difference, differences
-from cache.durable.client import Client
-from cache.durable.config import AppConfig, check_name, check_run_id
-from cache.durable.cron import Schedule, Tick
-from cache.durable.data.declarations import ReadDeclaration
-from cache.durable.data.queries import CountRuns, ReadRuns, ReadSteps
-from cache.durable.data.tables import unknown_run
-from cache.durable.databases.memory import InMemory
 from cache.durable.declaring import TaskOptions, spec_from, spec_of
 from cache.durable.entities import TASK_MARK, E, Entities, Entity
 from cache.durable.frames import CURRENT, must_await
 from cache.durable.handlers import body_of
-from cache.durable.locations import location_of
-from cache.durable.moving import Moved, move_work
+from cache.durable.locations.choice import location_of
 from cache.durable.reports import Report
 from cache.durable.runs import Run, Runs
 from cache.durable.schedules import Schedules
 from cache.durable.session import Session
-from cache.durable.statuses import RunStatus, StepStatus, timeline_of
 from cache.durable.supervisor.monitor import Monitor
 from cache.durable.tasks import BaseTask, BlockingTask, Task
 from cache.durable.worker.threads import StartThread, start_thread
@@ -46,7 +46,7 @@ from cache.runtime.threads import running_loop
 
 if TYPE_CHECKING:
     from cache.api import Cache
-    from cache.cluster.discovery.etcd import EtcdPeers
+    from cache.cluster.membership.discovery.etcd import EtcdPeers
     from cache.cluster.node import Node
     from cache.sync import SyncCache
 
@@ -324,9 +324,11 @@ class App:
         self._is_open = True
         try:
             database = await session.location.open(self.config, is_worker=worker, may_create=create)
-            session.client = Client(database, self.config, self._monitor)
+            session.client = DatabaseClient(database, self.config)
             if worker:
-                self._worker = Worker(session.client, self._catalog, self._start_thread)
+                self._worker = Worker(
+                    session.client, self._catalog, self._start_thread, self._monitor
+                )
                 await self._worker.start()
         except BaseException:
             await self.close()

@@ -23,18 +23,18 @@ from typing import Final, TypeVar
 import apsw
 import msgspec
 
-from cache.cluster.consistent.earlier_log import claim_host_log, reject_other_target
-from cache.cluster.consistent.host_log import folder_of
-from cache.cluster.consistent.host_replica import HostReplica
 from cache.cluster.raft.founding import group_count, group_names
-from cache.durable.data.moving import Restore
-from cache.durable.data.tables import Tables
-from cache.durable.databases.base import Location
-from cache.durable.databases.host.file import FILE, Handle, storage_error
-from cache.durable.databases.host.location import OnHost
-from cache.durable.databases.host.mark import Mark
-from cache.durable.databases.host.salvage import copy_files
-from cache.durable.databases.sqlite import SqliteTransaction, transact
+from cache.consistent.earlier_log import claim_host_log, reject_other_target
+from cache.consistent.host_log import folder_of
+from cache.consistent.host_replica import HostReplica
+from cache.database.base import Location
+from cache.database.host.file import FILE, FileConnection, storage_error
+from cache.database.host.mark import Mark
+from cache.database.host.salvage import copy_files
+from cache.database.jobs.moving import RestoreBackup
+from cache.database.jobs.tables import Tables
+from cache.database.sqlite import SqliteTransaction, transact
+from cache.durable.locations.host import OnHost
 from cache.errors import ConfigError, CorruptStorageError, StorageFullError, UnavailableError
 from cache.runtime.clock import SystemClock
 from cache.runtime.system.files import sync_file, sync_folder
@@ -118,9 +118,9 @@ def _take_snapshots(
     readers = []
     with ExitStack() as frozen:
         for folder in folders:
-            writer = frozen.enter_context(closing(Handle(folder)))
+            writer = frozen.enter_context(closing(FileConnection(folder)))
             _patiently(_lock, writer)
-            reader = opened.enter_context(closing(Handle(folder)))
+            reader = opened.enter_context(closing(FileConnection(folder)))
             readers.append(_patiently(_begin_reading, reader))
         for replica in replicas:
             frozen.callback(replica.let_go)
@@ -135,13 +135,13 @@ def _hold(replicas: list[HostReplica]) -> None:
         raise BusyError("a writer has not waited for this backup")
 
 
-def _lock(handle: Handle) -> None:
+def _lock(handle: FileConnection) -> None:
     with handle.use() as connection:
         handle.guard.begin_write()
         connection.execute("BEGIN IMMEDIATE")
 
 
-def _begin_reading(handle: Handle) -> apsw.Connection:
+def _begin_reading(handle: FileConnection) -> apsw.Connection:
     with handle.use() as connection:
         connection.execute("" if connection.in_transaction else "BEGIN")
         connection.execute("SELECT 1 FROM jobs_status").fetchall()
@@ -218,7 +218,7 @@ def _keep(works: list[OnHost], log: Path) -> Path | None:
 def _replace_jobs(folder: Path, source: Path | None, mark: Mark) -> None:
     token, draft = 0, folder / f"{FILE}.restored"
     is_damaged = suppress(apsw.Error, OSError, msgspec.DecodeError)
-    with is_damaged, closing(Handle(folder)) as handle, handle.use() as connection:
+    with is_damaged, closing(FileConnection(folder)) as handle, handle.use() as connection:
         token = Tables(SqliteTransaction(connection, time.time())).next_token(0)
     _remove_database(draft)
     if source is not None:
@@ -226,7 +226,7 @@ def _replace_jobs(folder: Path, source: Path | None, mark: Mark) -> None:
         shutil.copyfile(source, draft)
         with closing(apsw.Connection(str(draft))) as connection:
             if isinstance(
-                error := transact(connection, [Restore(token)], time.time)[0][0], Exception
+                error := transact(connection, [RestoreBackup(token)], time.time)[0][0], Exception
             ):
                 raise error
         sync_file(draft)

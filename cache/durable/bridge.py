@@ -9,10 +9,10 @@ from contextvars import Context
 from functools import partial
 from typing import Any, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
-from cache.durable.client import result_of
+from cache.database.client import result_of
+from cache.database.jobs.operation import Operation
+from cache.database.memory import InMemory
 from cache.durable.commits import Deferred
-from cache.durable.data.operation import Operation
-from cache.durable.databases.memory import InMemory
 from cache.durable.ending import close_at_sigterm, is_child, is_pool_child
 from cache.durable.frames import CURRENT, Turn
 from cache.durable.runs import Run
@@ -23,7 +23,7 @@ from cache.durable.worker.branch import Branch
 from cache.errors import ClosedError, UsageError, WrongLoopError
 from cache.runtime.background import (
     IS_INSPECTED,
-    Call,
+    LoopCall,
     check_may_wait,
     loop_thread,
     submit,
@@ -45,7 +45,7 @@ class Bridged(Protocol):
 
     def _running_loop(self) -> asyncio.AbstractEventLoop | None: ...
     @property
-    def _wait_for(self) -> Callable[[Call[Any]], Any]: ...
+    def _wait_for(self) -> Callable[[LoopCall[Any]], Any]: ...
 
     async def start(self, *, worker: bool = True) -> None:
         """See `App.start`."""

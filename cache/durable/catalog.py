@@ -15,12 +15,12 @@ from typing import Any, Final
 
 import msgspec
 
-from cache.durable.config import AppConfig
-from cache.durable.context import Carried
-from cache.durable.cron import Schedule
-from cache.durable.data.declarations import Declaration
-from cache.durable.data.requests import Submit
-from cache.durable.data.rows import (
+from cache.database.config import BACKOFF_MAX, AppConfig
+from cache.database.jobs.cron import Schedule
+from cache.database.jobs.declarations import Declaration
+from cache.database.jobs.placement import Workers
+from cache.database.jobs.requests import Submit
+from cache.database.jobs.rows import (
     DEFAULT_QUEUE,
     NO_EXTRAS,
     Extras,
@@ -30,10 +30,17 @@ from cache.durable.data.rows import (
     Terms,
     scope_of,
 )
-from cache.durable.placement import Workers
+from cache.database.jobs.values import (
+    PLAIN,
+    ArgumentCodec,
+    Failure,
+    Signature,
+    check_size,
+    digest_of,
+)
+from cache.durable.context import Carried
 from cache.durable.sources import application_digest
 from cache.durable.tenants import tenant_of
-from cache.durable.values import PLAIN, Codec, Failure, Signature, check_size, digest_of
 from cache.errors import CodecError
 from cache.runtime.retries import Backoff
 from cache.values.codec import decode_value, encode_value, without_shape
@@ -42,8 +49,6 @@ from cache.values.shapes import UnknownFields
 
 # Any: the application's functions and values, in this whole module.
 
-BACKOFF_MAX: Final = 300.0
-"""Seconds of the longest pause before a retry, unless the first pause is longer."""
 
 DECLARED: Final = ""
 """The item of an entity's state that lists its annotated attributes. A method may assign others."""
@@ -185,9 +190,9 @@ class EntitySpec:
         }
 
     @cached_property
-    def _codecs(self) -> dict[str, Codec]:
+    def _codecs(self) -> dict[str, ArgumentCodec]:
         return {
-            name: Codec.of(
+            name: ArgumentCodec.of(
                 annotation,
                 getattr(sys.modules.get(base.__module__), "__dict__", {}),
                 f"{self.kind.__name__}.{name}",

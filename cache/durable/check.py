@@ -8,13 +8,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from cache.database.client import DatabaseClient
+from cache.database.jobs.holding import LoadRun
+from cache.database.jobs.queries import (
+    PAGE_MAX,
+    FindEntities,
+    FindRuns,
+    ReadCall,
+    ReadNames,
+    ReadStates,
+)
+from cache.database.jobs.rows import RunRow, RunState, lane_of
 from cache.durable.catalog import Catalog, EntitySpec
-from cache.durable.client import Client
-from cache.durable.data.holding import Load
-from cache.durable.data.queries import FindEntities, FindRuns, ReadCall, ReadNames, ReadStates
-from cache.durable.data.rows import Row, RunState, lane_of
 from cache.durable.names import mismatches
-from cache.durable.runs import PAGE_MAX, pages_of
+from cache.durable.runs import pages_of
+from cache.durable.supervisor.monitor import Monitor
 from cache.durable.worker.branch import execute
 from cache.durable.worker.execution import Changed, Execution, LoopTurns, Mode, Outcome
 from cache.durable.worker.threads import Threads, start_thread
@@ -40,7 +48,9 @@ class Difference:
 class _Replayer:
     """The `Host` of an execution that only replays."""
 
-    def __init__(self, client: Client, code: int) -> None:
+    monitor: Monitor | None = None
+
+    def __init__(self, client: DatabaseClient, code: int) -> None:
         self.client, self.turns, self.threads = (
             client,
             LoopTurns(),
@@ -65,7 +75,7 @@ class _Replayer:
         self.outcome = outcome
 
 
-async def differences(client: Client, catalog: Catalog) -> list[Difference]:
+async def differences(client: DatabaseClient, catalog: Catalog) -> list[Difference]:
     """Return the stored work that the code of `catalog` cannot continue. Nothing is stored."""
     found: dict[int, Difference] = {}
     for state in (RunState.WAITING, RunState.RUNNING, RunState.CHANGED, RunState.FAILED):
@@ -84,7 +94,7 @@ async def differences(client: Client, catalog: Catalog) -> list[Difference]:
     return others + [found[seq] for seq in sorted(found)]
 
 
-async def _unreadable(client: Client, spec: EntitySpec) -> list[str]:
+async def _unreadable(client: DatabaseClient, spec: EntitySpec) -> list[str]:
     """Describe the entities whose state their class cannot read, with one text for each cause."""
     prefix, after = f"{spec.name}/", ""
     first: dict[str, str] = {}
@@ -98,12 +108,14 @@ async def _unreadable(client: Client, spec: EntitySpec) -> list[str]:
     return [f"this code cannot read the state of {name}: {cause}" for cause, name in first.items()]
 
 
-async def _difference(client: Client, run: Row, arguments: bytes, catalog: Catalog) -> str:
+async def _difference(
+    client: DatabaseClient, run: RunRow, arguments: bytes, catalog: Catalog
+) -> str:
     if (spec := catalog.tasks.get(run.task)) is None:
         return "no task has this name"
     if spec.version < (version := lane_of(run.lane).version):
         return f"the run has version {version}, and its task only {spec.version}"
-    steps = (await client.call(Load(run.seq))).steps if run.details.has_steps else {}
+    steps = (await client.call(LoadRun(run.seq))).steps if run.details.has_steps else {}
     if not steps or not spec.is_async:  # Such a body does its own work, so it must not run.
         try:
             spec.signature.decode(arguments)

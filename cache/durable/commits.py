@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from cache.durable.client import Client
-from cache.durable.data.intents import Extend, Intend, Settle
-from cache.durable.data.operation import Operation
-from cache.durable.data.requests import Submit
+from cache.database.client import DatabaseClient
+from cache.database.jobs.intents import Extend, Intend, Settle
+from cache.database.jobs.operation import Operation
+from cache.database.jobs.requests import Submit
 from cache.durable.runs import Run
 from cache.durable.sync_runs import SyncRun
 from cache.errors import CacheError, UsageError
@@ -44,10 +44,10 @@ class Deferred:
         check = self.require_committed if self._submit.extras.unique else None
         return SyncRun(self._run, self.call, check)
 
-    def await_commit(self, client: Client, transactions: Sequence[Any]) -> None:
+    def await_commit(self, client: DatabaseClient, transactions: Sequence[Any]) -> None:
         """Store an intent now, and the run when these transactions of this thread have committed."""
         intent, keep = f"in-doubt-{client.new_id()}", client.config.session_ttl
-        keeper = _Keeper(client, intent)
+        keeper = _Extender(client, intent)
         try:
             self._store(Intend(intent, self._submit, keep))
         except BaseException:
@@ -58,7 +58,7 @@ class Deferred:
             transactions, lambda: self._settle(intent, keeper), lambda: keeper.end(withdraws=True)
         )
 
-    def _settle(self, intent: str, keeper: _Keeper) -> None:
+    def _settle(self, intent: str, keeper: _Extender) -> None:
         if self._has_committed:
             return
         self._has_committed = True
@@ -87,10 +87,10 @@ class Deferred:
             )
 
 
-class _Keeper:
+class _Extender:
     """Extends an intent while its transaction is open. Any thread may call its methods."""
 
-    def __init__(self, client: Client, intent: str) -> None:
+    def __init__(self, client: DatabaseClient, intent: str) -> None:
         self._client, self._intent = client, intent
         self._timer: asyncio.TimerHandle | None = None
         self._has_ended = False

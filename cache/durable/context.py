@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final
 
-from cache.durable.data.rows import IN_HANDLER, Row
-from cache.durable.values import PLAIN, digest_of
+from cache.database.jobs.rows import IN_HANDLER, RunRow
+from cache.database.jobs.values import PLAIN, digest_of
 from cache.errors import ConfigError
 
 # Any: the values of the application's variables.
@@ -73,13 +73,13 @@ def trace_headers() -> dict[str, str]:
     return headers
 
 
-def span_of(run: Row) -> AbstractContextManager[None]:
+def span_of(run: RunRow) -> AbstractContextManager[None]:
     """Return a block that is a span, in the trace of a run's submitter if that has one."""
     return _span(run) if TRACING in sys.modules else nullcontext()
 
 
 @contextmanager
-def _span(run: Row) -> Iterator[None]:
+def _span(run: RunRow) -> Iterator[None]:
     from opentelemetry import context, trace
 
     if headers := run.details.extras.trace:

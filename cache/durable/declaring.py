@@ -5,11 +5,11 @@ from __future__ import annotations
 import inspect
 from typing import Any, Final, TypedDict
 
+from cache.database.config import Duration, check_count, check_name, check_queue, limit_of, seconds
+from cache.database.jobs.declarations import Declaration
+from cache.database.jobs.placement import Workers, check_priority
 from cache.durable.catalog import TaskSpec, source_digest
-from cache.durable.config import Duration, check_count, check_name, check_queue, limit_of, seconds
-from cache.durable.data.declarations import Declaration
 from cache.durable.entities import TASK_MARK
-from cache.durable.placement import Workers, check_priority
 from cache.durable.tasks import Task
 from cache.durable.tenants import check_per
 from cache.errors import ConfigError, UsageError, require

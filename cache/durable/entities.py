@@ -8,16 +8,15 @@ import inspect
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, Generic, TypeVar, cast
 
+from cache.database.config import NAME_LENGTH_MAX, check_name
+from cache.database.jobs.queries import PAGE_MAX, FindEntities
+from cache.database.jobs.rows import StepKind, Why
+from cache.database.jobs.values import Failure, digest_of, without_shapes
 from cache.durable.catalog import EntitySpec
-from cache.durable.config import NAME_LENGTH_MAX, check_name
-from cache.durable.data.queries import FindEntities
-from cache.durable.data.rows import StepKind, Why
 from cache.durable.frames import CURRENT, Turn, check_may_await_run, must_await, turn_error
-from cache.durable.runs import PAGE_MAX
 from cache.durable.session import Session
 from cache.durable.tasks import Task
-from cache.durable.turns import Call, take_turn
-from cache.durable.values import Failure, digest_of, without_shapes
+from cache.durable.turns import EntityCall, take_turn
 from cache.durable.worker.branch import Branch, Decode, current_branch, decode_result
 from cache.durable.worker.step import Step
 from cache.errors import ConfigError, KeyConflictError, require
@@ -130,9 +129,9 @@ class Entities(Generic[E]):
     async def _turn(self, target: str, method: str | None, arguments: bytes, decode: Decode) -> Any:
         session, key, name = self._session, self._key, f"{target}.{method or 'delete'}"
 
-        def call(operation: str, keep: float) -> Call:
+        def call(operation: str, keep: float) -> EntityCall:
             keep = keep if key is None else session.config.keep_keyed
-            return Call(
+            return EntityCall(
                 self._spec, target, method, arguments, key or operation, key is not None, keep
             )
 

@@ -12,8 +12,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from cache.durable.data.requests import Submit
-from cache.durable.data.rows import Reported
+from cache.database.jobs.requests import Submit
+from cache.database.jobs.rows import Reported
 from cache.errors import UsageError
 from cache.runtime.coroutines import AsyncCallable
 from cache.runtime.threads import running_loop
@@ -121,13 +121,15 @@ class _Awaited:
         bound = self._method.__get__(task, owner)
         if task is None or CURRENT.get() is None:
             may_block = self._needs_loop and task is not None and running_loop() is None
-            return _OnLoop(bound) if may_block else bound  # Frameworks must see an async function.
+            return (
+                _AwaitedOnLoop(bound) if may_block else bound
+            )  # Frameworks must see an async function.
         return functools.partial(
             _call_awaited, bound, f"{getattr(task, 'name', 'run')}.{bound.__name__}"
         )
 
 
-class _OnLoop(AsyncCallable):
+class _AwaitedOnLoop(AsyncCallable):
     """An async method of a task that refuses a caller who cannot await it."""
 
     def __init__(self, bound: Any) -> None:

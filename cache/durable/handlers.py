@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from cache.durable.data.queries import Page
-from cache.durable.data.rows import Row
-from cache.durable.statuses import RunStatus, status_with_call
+from cache.database.jobs.queries import RunsPage
+from cache.database.jobs.rows import RunRow
+from cache.database.jobs.statuses import RunStatus, status_with_call
 
 # Any: the application's functions.
 
@@ -28,5 +28,5 @@ def body_of(handler: Callable[[RunStatus], Any]) -> Callable[[bytes], Any]:
 
 
 def _status_of(failed: bytes) -> RunStatus:
-    run, payload = msgspec.msgpack.decode(failed, type=tuple[Row, bytes])
-    return status_with_call(Page([run], {}, run.ended or 0.0), payload)
+    run, payload = msgspec.msgpack.decode(failed, type=tuple[RunRow, bytes])
+    return status_with_call(RunsPage([run], {}, run.ended or 0.0), payload)

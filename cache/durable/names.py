@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cache.database.jobs.queries import Names
+from cache.database.jobs.rows import lane_of
 from cache.durable.catalog import Catalog
-from cache.durable.data.queries import Names
-from cache.durable.data.rows import lane_of
 from cache.errors import CodecError
 
 

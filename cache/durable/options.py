@@ -8,12 +8,12 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from cache.durable.client import Client
-from cache.durable.config import check_count, check_name, check_queue, instant, limit_of, seconds
+from cache.database.client import DatabaseClient
+from cache.database.config import check_count, check_name, check_queue, instant, limit_of, seconds
+from cache.database.jobs.placement import Workers, check_priority
+from cache.database.jobs.requests import Submit
+from cache.database.jobs.values import digest_of
 from cache.durable.context import Carried
-from cache.durable.data.requests import Submit
-from cache.durable.placement import Workers, check_priority
-from cache.durable.values import digest_of
 from cache.errors import ConfigError, require
 
 # Any: the options as a user has given them.
@@ -67,7 +67,7 @@ class SubmitOptions:
         """Whether one of them applies only to a step that is a run of its own."""
         return any(one is not None for one in (self.on, self.priority, self.queue))
 
-    def applied_to(self, submit: Submit, client: Client, carried: Carried) -> Submit:
+    def applied_to(self, submit: Submit, client: DatabaseClient, carried: Carried) -> Submit:
         """Return a plain submit with these options, or raise `ConfigError` if they contradict."""
         if self.debounce is not None and self.unique is None:
             raise ConfigError("debounce needs unique=, which names the calls that become one")

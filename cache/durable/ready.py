@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from io import FileIO
 from typing import Any, Final
 
-from cache.durable.config import Duration, seconds
-from cache.durable.errors import RetryLaterError
+from cache.database.config import Duration, seconds
+from cache.database.jobs.errors import RetryLaterError
 from cache.durable.frames import own_call_id
 from cache.errors import Fatal, TooLargeError, UsageError
 from cache.runtime.asyncio_cleanup import time_limit

@@ -5,12 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, Self
 
-from cache.durable.client import Client
-from cache.durable.data.queries import CountRuns, FindEntities, FindRuns, ReadDuties, ReadSteps
-from cache.durable.data.rows import RunState
-from cache.durable.runs import PAGE_MAX, pages_of
-from cache.durable.schedules import describe_schedules
-from cache.durable.statuses import (
+from cache.database.client import DatabaseClient
+from cache.database.jobs.queries import (
+    PAGE_MAX,
+    CountRuns,
+    FindEntities,
+    FindRuns,
+    ReadDuties,
+    ReadSteps,
+)
+from cache.database.jobs.rows import RunState
+from cache.database.jobs.statuses import (
     RunStatus,
     ScheduleStatus,
     SingletonStatus,
@@ -18,6 +23,8 @@ from cache.durable.statuses import (
     statuses_of,
     timeline_of,
 )
+from cache.database.schedules import describe_schedules
+from cache.durable.runs import pages_of
 from cache.errors import TooLargeError
 
 ROWS_MAX: Final = 10_000
@@ -44,7 +51,7 @@ class Report:
     """The states of which it lacks runs."""
 
     @classmethod
-    async def read(cls, client: Client) -> Self:
+    async def read(cls, client: DatabaseClient) -> Self:
         """Read a report through a client."""
         duties = await client.call(ReadDuties())
         report = cls(
@@ -63,7 +70,7 @@ class Report:
             await report._read_runs(client, state)
         return report
 
-    async def _read_runs(self, client: Client, state: RunState) -> None:
+    async def _read_runs(self, client: DatabaseClient, state: RunState) -> None:
         count = 0
         async for page in pages_of(client, FindRuns(PAGE_MAX, state=state)):
             if count >= ROWS_MAX:

@@ -6,21 +6,21 @@ import asyncio
 import functools
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from msgspec.structs import replace
 
-from cache.durable.client import Client
-from cache.durable.config import Duration, check_count, check_name, instant, seconds
-from cache.durable.data.output import ReadOutput
-from cache.durable.data.queries import FindRuns, Page, ReadCall
-from cache.durable.data.requests import Cancel, Once, Purge, Retry, Send, receipt_of
-from cache.durable.data.rows import RunState, StepKind
-from cache.durable.data.tables import unknown_run
+from cache.database.client import DatabaseClient
+from cache.database.config import Duration, check_count, check_name, instant, seconds
+from cache.database.jobs.output import ReadOutput
+from cache.database.jobs.queries import PAGE_MAX, FindRuns, ReadCall, RunsPage
+from cache.database.jobs.requests import CancelRun, Once, PurgeRun, RetryRun, SendSignal, receipt_of
+from cache.database.jobs.rows import RunState, StepKind
+from cache.database.jobs.statuses import RunStatus, status_with_call, statuses_of
+from cache.database.jobs.tables import unknown_run
+from cache.database.jobs.values import PLAIN, ArgumentCodec, digest_of
 from cache.durable.frames import awaited, check_may_await_run
 from cache.durable.session import Session
-from cache.durable.statuses import RunStatus, status_with_call, statuses_of
-from cache.durable.values import PLAIN, Codec, digest_of
 from cache.durable.worker.branch import current_branch, decode_result
 from cache.durable.worker.children import await_result
 from cache.durable.worker.step import Step
@@ -29,9 +29,8 @@ from cache.values.codec import decode_value, without_shape
 
 R = TypeVar("R")
 
-PAGE_MAX: Final = 1000
 
-Change = Send | Cancel | Retry | Purge
+Change = SendSignal | CancelRun | RetryRun | PurgeRun
 
 
 class Run(Generic[R]):
@@ -41,7 +40,7 @@ class Run(Generic[R]):
     another run, `status` and `stream` raise `UsageError`, and each other method is a step.
     """
 
-    def __init__(self, session: Session, run_id: str, codec: Codec = PLAIN) -> None:
+    def __init__(self, session: Session, run_id: str, codec: ArgumentCodec = PLAIN) -> None:
         self.id = run_id
         """The run's key, or else a random id. It begins with "queue::" if the task has a queue."""
         self._session, self._codec = session, codec
@@ -135,9 +134,11 @@ class Run(Generic[R]):
         """
         check_name("name", name)
         config = self._session.config
-        encoded = Codec.of_value(value).encode(value, f"signal {name}", config.payload_bytes_max)
+        encoded = ArgumentCodec.of_value(value).encode(
+            value, f"signal {name}", config.payload_bytes_max
+        )
         return await self._change(
-            f"send {name}", Send(self.id, name, encoded, config.run_bytes_max)
+            f"send {name}", SendSignal(self.id, name, encoded, config.run_bytes_max)
         )
 
     @awaited
@@ -147,7 +148,7 @@ class Run(Generic[R]):
         A body that has started gets `CancelledError`, and may make steps to clean up. The thread of a
         blocking task cannot be stopped, and its result is discarded.
         """
-        return await self._change("cancel", Cancel(self.id))
+        return await self._change("cancel", CancelRun(self.id))
 
     @awaited
     async def retry(self, *, accept_changes: bool = False) -> bool:
@@ -158,28 +159,23 @@ class Run(Generic[R]):
         Args:
             accept_changes: lets the recorded steps stand even if the code now gives them other arguments.
         """
-        return await self._change("retry", Retry(self.id, accept_changes))
+        return await self._change("retry", RetryRun(self.id, accept_changes))
 
     async def purge(self) -> bool:
         """Remove a finished run now, which also frees its key; return False if it is unfinished."""
-        return await self._change("purge", Purge(self.id))
+        return await self._change("purge", PurgeRun(self.id))
 
     async def _change(self, name: str, change: Change) -> bool:
         if (branch := current_branch(name)) is None:
-            return await _apply_once(self._session.running(), change)
+            return await self._session.running().call_once(change)
 
         async def work(step: Step) -> None:
             await step.perform(Once(receipt_of(self.id, branch.operation()), 0.0, change))
 
         digest = functools.partial(digest_of, self.id)
-        sent = change.value if isinstance(change, Send) else b""
+        sent = change.value if isinstance(change, SendSignal) else b""
         sent = branch.as_recorded(sent, without_shape, digest)
         return bool(await branch.step(StepKind.CALL, name, digest(sent), work, decode_value))
-
-
-async def _apply_once(client: Client, change: Change) -> bool:
-    receipt = receipt_of(change.id, client.new_id())
-    return await client.call(Once(receipt, client.config.keep_receipts, change))
 
 
 class Runs:
@@ -234,17 +230,17 @@ class Runs:
         # The runs of their clean-ups are later than `before`.
         before = max((run.number for run in await self.list(1)), default=0) + 1
         query = replace(self._query, before=before)
-        return await self._change_all(Cancel, query, with_steps=False) + await self._change_all(
-            Cancel, query
+        return await self._change_all(CancelRun, query, with_steps=False) + await self._change_all(
+            CancelRun, query
         )
 
     async def retry(self, *, accept_changes: bool = False) -> int:
         """Continue all failed and changed ones, see `Run.retry`; return their number."""
-        return await self._change_all(lambda run_id: Retry(run_id, accept_changes), self._query)
+        return await self._change_all(lambda run_id: RetryRun(run_id, accept_changes), self._query)
 
     async def purge(self) -> int:
         """Remove all finished ones now, which also frees their keys; return their number."""
-        return await self._change_all(Purge, self._query)
+        return await self._change_all(PurgeRun, self._query)
 
     async def _change_all(
         self, kind: Callable[[str], Change], query: FindRuns, *, with_steps: bool = True
@@ -267,7 +263,7 @@ class Runs:
         return count
 
 
-async def pages_of(client: Client, query: FindRuns) -> AsyncIterator[Page]:
+async def pages_of(client: DatabaseClient, query: FindRuns) -> AsyncIterator[RunsPage]:
     """Yield all pages of a query."""
     while (page := await client.call(query)).runs:
         yield page

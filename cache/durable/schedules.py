@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from typing import Any
 
-from cache.durable.client import Client
-from cache.durable.config import check_name
-from cache.durable.cron import Schedule
-from cache.durable.data.duties import AddSchedule, PauseSchedule, RemoveSchedule, next_tick
-from cache.durable.data.queries import ReadDuties, ReadRuns
-from cache.durable.data.rows import ScheduleRecord
+from cache.database.config import check_name
+from cache.database.jobs.cron import Schedule
+from cache.database.jobs.duties import AddSchedule, PauseSchedule, RemoveSchedule
+from cache.database.jobs.queries import ReadDuties
+from cache.database.jobs.rows import ScheduleRecord
+from cache.database.jobs.statuses import ScheduleStatus
+from cache.database.schedules import describe_schedules
 from cache.durable.options import NO_OPTIONS
-from cache.durable.runs import PAGE_MAX
 from cache.durable.session import Session
-from cache.durable.statuses import RunStatus, ScheduleStatus, statuses_of
 from cache.durable.tasks import BaseTask
 from cache.errors import UsageError, require
 
@@ -84,27 +82,3 @@ class Schedules:
         """Return the schedules that were added, or that a worker has ever declared, by name."""
         async with self._session.visit() as client:
             return await describe_schedules(client, (await client.call(ReadDuties())).schedules)
-
-
-async def describe_schedules(client: Client, records: list[ScheduleRecord]) -> list[ScheduleStatus]:
-    """Return the status of each schedule."""
-    ids, runs = [one.run for one in records if one.run], dict[str, RunStatus]()
-    for start in range(0, len(ids), PAGE_MAX):
-        page = await client.call(ReadRuns(ids[start : start + PAGE_MAX]))
-        runs.update({status.id: status for status in statuses_of(page)})
-    return [
-        ScheduleStatus(
-            name=one.name,
-            task=one.task,
-            when=one.when,
-            zone=one.zone,
-            is_paused=one.is_paused,
-            next=next_tick(one),
-            last=runs.get(one.run),
-            last_at=datetime.fromisoformat(one.run.rpartition("::")[2]).timestamp()
-            if one.run
-            else None,
-            missed=one.missed,
-        )
-        for one in records
-    ]

@@ -9,11 +9,11 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from cache.backends.stand_ins import is_called_by_unittest
-from cache.durable.client import Client
-from cache.durable.config import AppConfig
+from cache.database.base import Location
+from cache.database.client import DatabaseClient
+from cache.database.config import AppConfig
 from cache.durable.context import Carried
-from cache.durable.databases.base import Location
-from cache.durable.locations import for_tests
+from cache.durable.locations.choice import for_tests
 from cache.errors import ClosedError, UsageError, WrongLoopError
 from cache.runtime.asyncio_cleanup import time_limit
 
@@ -26,8 +26,10 @@ class Session:
 
     def __init__(self, config: AppConfig, location: Location) -> None:
         self.config, self.location, self.carried = config, location, Carried()
-        self.client: Client | None = None
-        self.locks: WeakValueDictionary[tuple[Client, str], asyncio.Lock] = WeakValueDictionary()
+        self.client: DatabaseClient | None = None
+        self.locks: WeakValueDictionary[tuple[DatabaseClient, str], asyncio.Lock] = (
+            WeakValueDictionary()
+        )
         """Lets one call of this process at a time request the lock of each entity."""
 
     def keep_from_tests(self) -> None:
@@ -44,7 +46,7 @@ class Session:
                 )
             self.location = own
 
-    def running(self) -> Client:
+    def running(self) -> DatabaseClient:
         """Return the client, or raise if this code cannot use it."""
         client = self.client
         if client is None or client.has_stopped:
@@ -67,7 +69,7 @@ class Session:
                         pass
 
     @asynccontextmanager
-    async def visit(self) -> AsyncIterator[Client]:
+    async def visit(self) -> AsyncIterator[DatabaseClient]:
         """Yield the client if the app runs on this loop, and otherwise one that ends with the block."""
         client = self.client
         if (
@@ -78,7 +80,7 @@ class Session:
             yield client
             return
         database = await self.location.open(self.config, is_worker=False, may_create=False)
-        client = Client(database, self.config)
+        client = DatabaseClient(database, self.config)
         try:
             yield client
         finally:

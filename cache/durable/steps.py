@@ -13,8 +13,10 @@ from decimal import Decimal
 from numbers import Real
 from typing import Any, Final, NoReturn, TypeVar, overload
 
-from cache.durable.config import Duration, check_name, instant, seconds
-from cache.durable.data.rows import Reported, StepKind, Why
+from cache.database.config import Duration, check_name, instant, seconds
+from cache.database.jobs.requests import ON_TRIAL
+from cache.database.jobs.rows import Reported, StepKind, Why
+from cache.database.jobs.values import PACKAGE, ArgumentCodec, Failure, digest_of, message_of
 from cache.durable.entities import TASK_MARK
 from cache.durable.frames import (
     CURRENT,
@@ -25,8 +27,7 @@ from cache.durable.frames import (
     own_call_id,
     turn_error,
 )
-from cache.durable.trials import ON_TRIAL, name_of_type, refusal_of
-from cache.durable.values import PACKAGE, Codec, Failure, digest_of, message_of
+from cache.durable.trials import name_of_type, refusal_of
 from cache.durable.worker.branch import decode_result, require_branch
 from cache.durable.worker.execution import Restarted, Wait
 from cache.durable.worker.forks import gather_branches, race_branches
@@ -125,7 +126,7 @@ async def emit(value: object) -> None:
     if isinstance(frame := CURRENT.get(), Turn):
         raise turn_error(frame, "emit")
     if frame is not None and frame.reporter is not None:
-        encoded = Codec.of_value(value).encode(value, "the emitted value", math.inf)
+        encoded = ArgumentCodec.of_value(value).encode(value, "the emitted value", math.inf)
         frame.emitted = digest_of(frame.call_id, frame.emitted, encoded)
         await frame.reporter.emit(frame.emitted, encoded)
 

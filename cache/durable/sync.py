@@ -6,10 +6,10 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from cache.database.moving import Moved
 from cache.durable.app import App
 from cache.durable.bridge import Bridge
 from cache.durable.check import Difference
-from cache.durable.moving import Moved
 from cache.durable.runs import Runs
 from cache.durable.schedules import Schedules
 from cache.durable.sync_runs import Caller, SyncRun, SyncRuns, blocking

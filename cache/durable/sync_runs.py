@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar
 
-from cache.durable.config import Duration
+from cache.database.config import Duration
+from cache.database.jobs.statuses import RunStatus
 from cache.durable.runs import Run, Runs
-from cache.durable.statuses import RunStatus
 
 # Any: the twins, and the values of the application.
 

@@ -14,12 +14,14 @@ from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, overl
 import msgspec
 from msgspec.structs import replace
 
+from cache.database.client import DatabaseClient
+from cache.database.config import Duration, check_run_id
+from cache.database.jobs.placement import Workers
+from cache.database.jobs.requests import Submit
+from cache.database.jobs.rows import StepKind
+from cache.database.jobs.values import Failure, digest_of, without_shapes
 from cache.durable.catalog import TaskSpec
-from cache.durable.client import Client
-from cache.durable.config import Duration, check_run_id
 from cache.durable.context import trace_headers
-from cache.durable.data.requests import Submit
-from cache.durable.data.rows import StepKind
 from cache.durable.frames import (
     CURRENT,
     Turn,
@@ -30,11 +32,9 @@ from cache.durable.frames import (
     turn_error,
 )
 from cache.durable.options import NO_OPTIONS
-from cache.durable.placement import Workers
 from cache.durable.runs import Run
 from cache.durable.session import Session
 from cache.durable.sync_runs import SyncRun
-from cache.durable.values import Failure, digest_of, without_shapes
 from cache.durable.worker.branch import Branch, decode_result, require_branch
 from cache.durable.worker.children import delegate, map_calls
 from cache.durable.worker.step import Step
@@ -247,7 +247,11 @@ class BaseTask(Generic[P, R]):
         return signature.encode(args, kwargs, self._session.config.payload_bytes_max)
 
     def _prepare(
-        self, client: Client, args: tuple[object, ...], kwargs: dict[str, object], entity: str = ""
+        self,
+        client: DatabaseClient,
+        args: tuple[object, ...],
+        kwargs: dict[str, object],
+        entity: str = "",
     ) -> Submit:
         """Return the operation of a `submit` outside a workflow. Any thread may call this."""
         key = self._key
@@ -279,7 +283,13 @@ class BaseTask(Generic[P, R]):
         return own if self._spec.queue is None else f"{self._spec.queue}::{own}"
 
     def _request(
-        self, client: Client, run_id: str, arguments: bytes, *, is_keyed: bool, is_child: bool
+        self,
+        client: DatabaseClient,
+        run_id: str,
+        arguments: bytes,
+        *,
+        is_keyed: bool,
+        is_child: bool,
     ) -> Submit:
         options = self._options
         submit = self._spec.submit(

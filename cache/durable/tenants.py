@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from string import Formatter
 
-from cache.durable.values import Signature, digest_of
+from cache.database.jobs.values import Signature, digest_of
 from cache.errors import ConfigError, require
 
 

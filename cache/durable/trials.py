@@ -5,18 +5,16 @@ An operator types a signal without the application's code, so only the worker ca
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
+from cache.database.jobs.requests import ON_TRIAL
 from cache.errors import CodecError
 from cache.values.codec import decode_value
 from cache.values.value_types import ValueType
 
 # Any: annotations of every kind, in this whole module.
-
-ON_TRIAL: Final = b"\xfe"
-"""Precedes the value of such a signal. No encoded value begins with it."""
 
 
 def name_of_type(kind: Any) -> str:

@@ -9,15 +9,22 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
+from cache.database.client import DatabaseClient
+from cache.database.jobs.errors import TurnLostError
+from cache.database.jobs.requests import receipt_of
+from cache.database.jobs.turns import (
+    PLACE_LEASE,
+    BeginTurn,
+    DropTurn,
+    EndTurn,
+    Repeated,
+    TurnGranted,
+)
+from cache.database.jobs.values import Failure, digest_of, message_of, without_shapes
 from cache.durable.catalog import EntitySpec
-from cache.durable.client import Client
 from cache.durable.context import Carried
-from cache.durable.data.requests import receipt_of
-from cache.durable.data.turns import PLACE_LEASE, BeginTurn, DropTurn, EndTurn, Granted, Repeated
-from cache.durable.errors import TurnLostError
 from cache.durable.frames import CURRENT, Turn
 from cache.durable.session import Session
-from cache.durable.values import Failure, digest_of, message_of, without_shapes
 from cache.errors import CodecError, OperationTimeoutError, UnavailableError
 from cache.runtime.asyncio_cleanup import time_limit, time_limit_at
 from cache.values.codec import encode_value
@@ -30,7 +37,7 @@ LEASE_SHARE: Final = 0.6
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class EntityCall:
     """One call of an entity. Without a `method`, it deletes the entity."""
 
     spec: EntitySpec
@@ -45,7 +52,10 @@ class Call:
 
 
 async def take_turn(
-    session: Session, call: Call, finish: Callable[[EndTurn], Awaitable[T]], patience: float | None
+    session: Session,
+    call: EntityCall,
+    finish: Callable[[EndTurn], Awaitable[T]],
+    patience: float | None,
 ) -> T | bytes | Failure:
     """Return the outcome of a call, or the result of `finish` if that has to store something.
 
@@ -73,20 +83,22 @@ async def take_turn(
         lock.release()
 
 
-def _late(call: Call) -> OperationTimeoutError:
+def _late(call: EntityCall) -> OperationTimeoutError:
     return OperationTimeoutError(
         f"{call.entity} stayed busy, or its database out of reach, for operation_timeout; call it later"
     )
 
 
-def _identity(call: Call) -> tuple[str, str]:
+def _identity(call: EntityCall) -> tuple[str, str]:
     """Return the id and the digest of a call's receipt; see `find_receipt`."""
     forms = dict.fromkeys((call.arguments, without_shapes(call.arguments)))
     digest = " ".join(f"{digest_of(call.method, one):x}" for one in forms)
     return receipt_of(call.entity, call.operation), digest
 
 
-async def _begin(client: Client, call: Call, deadline: float | None) -> Granted | Repeated:
+async def _begin(
+    client: DatabaseClient, call: EntityCall, deadline: float | None
+) -> TurnGranted | Repeated:
     """Wait for the turn. An outage raises the database's own error, which names its cause."""
     lease = LEASE_SHARE * client.config.operation_timeout
     while True:
@@ -101,10 +113,10 @@ async def _begin(client: Client, call: Call, deadline: float | None) -> Granted 
 
 
 async def _turn(
-    client: Client,
+    client: DatabaseClient,
     carried: Carried,
-    call: Call,
-    grant: Granted,
+    call: EntityCall,
+    grant: TurnGranted,
     finish: Callable[[EndTurn], Awaitable[T]],
 ) -> T | bytes | Failure:
     turn = Turn(f"{call.entity}/{call.operation}", grant.token, 1, entity=call.entity)
@@ -136,7 +148,7 @@ async def _turn(
 
 
 async def _in_own_task(
-    client: Client, call: Call, turn: Turn, before: bytes | None, context: Context
+    client: DatabaseClient, call: EntityCall, turn: Turn, before: bytes | None, context: Context
 ) -> tuple[bytes, bytes] | Failure:
     """Run the method in a context of its own; return the new state and the result."""
     if call.method is None:
@@ -161,8 +173,8 @@ async def _in_own_task(
 
 
 async def _run(
-    client: Client,
-    call: Call,
+    client: DatabaseClient,
+    call: EntityCall,
     turn: Turn,
     entity: object,
     before: bytes | None,

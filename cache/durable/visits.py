@@ -8,8 +8,8 @@ from typing import Any, Self
 
 from cache.cluster.config import ClusterConfig
 from cache.durable.app import App
-from cache.durable.board import Board
-from cache.durable.databases.host.location import OnHost
+from cache.durable.locations.host import OnHost
+from cache.ports.http.work.board import Board
 from cache.runtime.shared_call import SharedCall
 
 # Any: JSON values, in this whole module.
@@ -20,7 +20,7 @@ class VisitedWork:
 
     def __init__(self, app: App, *, shows_values: bool = False) -> None:
         self._app = app
-        self._board = Board(app._session, shows_values=shows_values)
+        self._board = Board(app._session.running, shows_values=shows_values)
         self._starts = SharedCall(self._start)
 
     @classmethod

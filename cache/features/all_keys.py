@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cache.errors import ConfigError
 from cache.features.backend import run_each
 from cache.features.drivers import is_blocking
-from cache.features.entries.operations import Forget, Get
+from cache.features.entries.operations import DropEntry, Get
 from cache.features.entries.wide import Clear, Invalidate, Size
 from cache.features.handle import Handle
 from cache.features.loads.bypass import note_tags
@@ -96,7 +96,7 @@ async def forget_fingerprinted(handle: Handle, prefix: str, fingerprint: bytes) 
     async for page in handle.pages(prefix, BATCH):
         values = values_of(handle, dict.fromkeys(page), BATCH)
         keys = [key async for key, value in values if value.startswith(fingerprint)]
-        forgets = [Forget(backend.locate(handle.name, key)) for key in keys]
+        forgets = [DropEntry(backend.locate(handle.name, key)) for key in keys]
         count += sum(await run_each(backend, forgets))
     handle.deletes += count
     return count

@@ -20,7 +20,7 @@ R = TypeVar("R")
 Wide = TypeVar("Wide", bound=Operation[Any])  # Any: of every result
 
 
-class Reader(Protocol):
+class KeyReader(Protocol):
     """Reads values by key: a backend, or a near cache in front of one."""
 
     def peek(self, name: str, key: Key) -> bytes | None:
@@ -36,7 +36,7 @@ class Reader(Protocol):
         ...
 
 
-class Backend(Reader, Protocol):
+class Backend(KeyReader, Protocol):
     """Runs operations, and lets a caller follow changes. Its coroutines work under both drivers."""
 
     timeout: float

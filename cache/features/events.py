@@ -16,7 +16,7 @@ from cache.features.streams import FETCH, Signals, Stream, pack_position, unpack
 from cache.store.addresses import At
 from cache.store.eviction import Purge
 from cache.store.operation import Operation
-from cache.store.records import PLACE, Message
+from cache.store.records import PLACE, LogMessage
 from cache.store.rows import CHANGES, FOLLOWERS, Rows
 from cache.values.codec import decode_key, encode_key, key_starts
 from cache.values.keys import Key
@@ -68,7 +68,7 @@ class Unfollow(Operation[None], frozen=True):
         rows.records.put(FOLLOWERS + self.at[0], self.reader, b"", deadline=now + LINGER_SECONDS)
 
 
-class ReadChanges(Operation[tuple[list[Message], bool, bool]], frozen=True):
+class ReadChanges(Operation[tuple[list[LogMessage], bool, bool]], frozen=True):
     """Returns the next changes, whether the reader is known, and whether entries have expired."""
 
     reader: bytes
@@ -76,7 +76,7 @@ class ReadChanges(Operation[tuple[list[Message], bool, bool]], frozen=True):
     writes = False
     is_wide = True
 
-    def apply(self, rows: Rows, now: float) -> tuple[list[Message], bool, bool]:
+    def apply(self, rows: Rows, now: float) -> tuple[list[LogMessage], bool, bool]:
         name = self.at[0]
         is_known = rows.records.get(FOLLOWERS + name, self.reader, now) is not None
         return rows.logs.read(CHANGES + name, self.after, FETCH), is_known, rows.has_due(now)
@@ -150,7 +150,7 @@ class EntryEvents(Stream[EntryEvent | EventsMissed]):
     async def _open(self, at: At) -> bytes:
         return self._read.setdefault(at, await self._follow(at))
 
-    def _take(self, at: At, message: Message) -> EntryEvent | EventsMissed | None:
+    def _take(self, at: At, message: LogMessage) -> EntryEvent | EventsMissed | None:
         if message.missed != 0:
             self._queue.appendleft((at, message._replace(missed=0)))
             return EventsMissed(message.missed)
@@ -185,7 +185,7 @@ class StoredEvents(EntryEvents):
         if layout == self._layout() and len(read) == len(ends):
             ends = dict(zip(self._places, read, strict=True))
         elif layout is not None:
-            self._queue.append((self._places[0], Message(ends[self._places[0]], b"", None)))
+            self._queue.append((self._places[0], LogMessage(ends[self._places[0]], b"", None)))
         self._read, self._fetched, self._resumes = dict(ends), ends, (-1, [])
 
     async def _look(self, marks: Mapping[At, int]) -> bool:
@@ -204,7 +204,7 @@ class StoredEvents(EntryEvents):
     def _leave(self, at: At) -> None:
         self._backend.send(Unfollow(at, self._id))
 
-    async def _fetch(self, at: At, after: bytes) -> list[Message]:
+    async def _fetch(self, at: At, after: bytes) -> list[LogMessage]:
         while True:
             messages, is_known, has_due = await self._backend.run(ReadChanges(at, self._id, after))
             if not is_known and self._state == "open":  # The log begins anew, which shows as a gap.

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from msgspec.structs import replace
 
 from cache.errors import CodecError, ConfigError
-from cache.features.backend import Backend, Reader, lacking
+from cache.features.backend import Backend, KeyReader, lacking
 from cache.features.drivers import drive, is_blocking
 from cache.features.entries.wide import Scan
 from cache.features.registry import Processors
 from cache.store.addresses import TOPICS, At
-from cache.store.counts import Calls, Functions
+from cache.store.counts import CallCounts, Functions
 from cache.store.eviction import Count
 from cache.store.rows import Totals
 from cache.values.codec import (
@@ -87,7 +87,7 @@ class Handle:
     """Does every `get` without a wait, and takes all its arguments."""
     set_here: Callable[[Key, Any, float | None, tuple[str, ...]], None] | None = None
     """Does a plain `set` without an operation."""
-    _taken: Calls | None = None
+    _taken: CallCounts | None = None
     """The counts that the backend's tally has. None if the constructor has failed."""
 
     def __init__(
@@ -102,7 +102,7 @@ class Handle:
     ) -> None:
         self.name = name
         self.backend = backend
-        self.reader: Reader = backend
+        self.reader: KeyReader = backend
         self.processors = processors or Processors()
         self.own_database = database
         self.may_have_database = database is not None
@@ -122,7 +122,7 @@ class Handle:
         self.fetched = 0
         """The reads among the hits and misses that this process could not serve by itself."""
         self.functions = Functions()
-        self._taken = Calls()
+        self._taken = CallCounts()
         self.sample = backend.tally.sample
         backend.tally.follow(self)
 
@@ -133,9 +133,12 @@ class Handle:
     def __repr__(self) -> str:
         return f"{self.name!r} of {self.backend!r}"
 
-    def _take_calls(self) -> Calls:
-        taken, self._taken = self._taken, Calls(self.hits, self.misses, self.sets, self.deletes)
-        return self._taken.minus(taken or Calls())
+    def _take_calls(self) -> CallCounts:
+        taken, self._taken = (
+            self._taken,
+            CallCounts(self.hits, self.misses, self.sets, self.deletes),
+        )
+        return self._taken.minus(taken or CallCounts())
 
     def backend_for(self, feature: str) -> Backend:
         """Return the backend that has a feature, such as "locks", or raise `ConfigError`."""
@@ -248,7 +251,7 @@ class Handle:
         """Like `value_reader`, for a `CacheEntry` with the value and the seconds it has left."""
         return lambda key, default: UNKNOWN
 
-    def reader_within(self, max_staleness: float) -> Reader:
+    def reader_within(self, max_staleness: float) -> KeyReader:
         """Return a reader whose values lag by at most so many seconds."""
         return self.reader
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from cache.errors import ConfigError
 from cache.features.entries.operations import Edit
-from cache.features.sliding_window import Verdict, slide
+from cache.features.sliding_window import HitVerdict, slide
 from cache.features.views import View
 from cache.store.operation import Seconds
 from cache.store.rows import Rows
@@ -14,7 +14,7 @@ from cache.values.codec import decode_value, encode_value
 from cache.values.keys import Key
 
 
-class Hit(Edit[Verdict], frozen=True):
+class Hit(Edit[HitVerdict], frozen=True):
     """Counts a hit in a sliding window if the limit allows it.
 
     Instants count from the entry's first hit, and its time to live shows how long ago the last one was. So a
@@ -25,7 +25,7 @@ class Hit(Edit[Verdict], frozen=True):
     window: Seconds
     cost: int
 
-    def apply(self, rows: Rows, now: float) -> Verdict:
+    def apply(self, rows: Rows, now: float) -> HitVerdict:
         held = rows.get(self.at, now)
         stored: Any = (
             () if held is None else decode_value(held.value)
@@ -43,7 +43,7 @@ class Hit(Edit[Verdict], frozen=True):
         return verdict
 
 
-async def count_hit(view: View, key: Key, limit: int, window: float, cost: int) -> Verdict:
+async def count_hit(view: View, key: Key, limit: int, window: float, cost: int) -> HitVerdict:
     """Judge a hit of a rate limit, and record it atomically if it is allowed."""
     if not isinstance(cost, int) or cost < 0:
         raise ConfigError(f"cost={cost!r}: must be an integer, 0 or more")

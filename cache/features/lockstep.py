@@ -20,11 +20,11 @@ from cache.store.operation import Operation
 Steps = Coroutine[Any, Any, None]
 
 
-class _Thread(threading.local):
+class _LockstepThread(threading.local):
     backend: object = None
 
 
-_thread = _Thread()
+_thread = _LockstepThread()
 
 
 def is_gathering(backend: object) -> bool:

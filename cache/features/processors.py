@@ -34,7 +34,7 @@ KEPT: Final = KeepTtl.KEPT
 """Keeps the key's current time to live. A new key gets the map's default."""
 
 
-class Change(NamedTuple):
+class ProcessedEntry(NamedTuple):
     """An entry as a processor has left it."""
 
     value: Any  # Any: the value as the cache keeps it
@@ -59,7 +59,11 @@ class MutableEntry:
         self._version = None if held is None else held.version
         self._now = now
         self._default_ttl = default_ttl
-        self._state = Change(None) if held is None else Change(held.value, held.expiry, held.tags)
+        self._state = (
+            ProcessedEntry(None)
+            if held is None
+            else ProcessedEntry(held.value, held.expiry, held.tags)
+        )
         self._is_changed = False
 
     @property
@@ -104,7 +108,7 @@ class MutableEntry:
 
     def set_raw(self, raw: bytes, expires_at: float, *, keep_tags: bool) -> None:
         """Store an encoded value that expires at `expires_at`."""
-        self._state = Change(raw, expires_at, self._state.tags if keep_tags else ())
+        self._state = ProcessedEntry(raw, expires_at, self._state.tags if keep_tags else ())
         self._is_changed = True
 
     def touch(self, ttl: Ttl) -> None:
@@ -116,7 +120,7 @@ class MutableEntry:
 
     def delete(self) -> None:
         """Remove the key, and its row if the map writes to a store."""
-        self._state, self._is_changed = Change(None), True
+        self._state, self._is_changed = ProcessedEntry(None), True
 
     def _expiry(self, ttl: Ttl | KeepTtl) -> float:
         if not isinstance(ttl, KeepTtl):
@@ -127,7 +131,7 @@ class MutableEntry:
         seconds = self._default_ttl if isinstance(ttl, Default) else parse_ttl(ttl)
         return self._now + (seconds or math.inf)
 
-    def take(self) -> Change | None:
+    def take(self) -> ProcessedEntry | None:
         """Return the change, or None if there is none."""
         return self._state if self._is_changed else None
 
@@ -136,7 +140,7 @@ class Swap(Edit[bool], frozen=True):
     """Makes a change if the key still has its version, and returns whether it did."""
 
     version: int | None
-    change: Change
+    change: ProcessedEntry
 
     def apply(self, rows: Rows, now: float) -> bool:
         at, entry, change = self.at, rows.get(self.at, now), self.change

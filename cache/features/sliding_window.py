@@ -20,7 +20,7 @@ _cost: Final = itemgetter(1)
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class HitVerdict:
     """The outcome of a hit. It is true if the hit was allowed."""
 
     allowed: bool
@@ -35,7 +35,9 @@ class Verdict:
         return self.allowed
 
 
-def slide(hits: Hits, now: float, *, limit: int, window: float, cost: int) -> tuple[Verdict, Hits]:
+def slide(
+    hits: Hits, now: float, *, limit: int, window: float, cost: int
+) -> tuple[HitVerdict, Hits]:
     """Judge a hit. Return the verdict and the hits to store, which are empty if nothing changed."""
     live = list(hits[bisect_right(hits, now, key=lambda hit: hit[0] + window) :])
     free = limit - sum(map(_cost, live))
@@ -43,8 +45,8 @@ def slide(hits: Hits, now: float, *, limit: int, window: float, cost: int) -> tu
     if cost > free:
         freed = zip(live, accumulate(map(_cost, live)), strict=True)
         fits_at = next((at + window for (at, _), total in freed if cost <= free + total), math.inf)
-        return Verdict(False, max(0, free), fits_at - now, reset_after), ()
-    verdict = Verdict(True, free - cost, 0.0, reset_after)
+        return HitVerdict(False, max(0, free), fits_at - now, reset_after), ()
+    verdict = HitVerdict(True, free - cost, 0.0, reset_after)
     if cost == 0:
         return verdict, ()
     slot = window / SLOT_COUNT

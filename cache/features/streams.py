@@ -15,7 +15,7 @@ from msgspec.msgpack import decode, encode
 from cache.errors import NO_RESPONSE, ClosedError, ConfigError, NoQuorumError, OverloadedError
 from cache.features.drivers import is_blocking, sleep
 from cache.store.addresses import At
-from cache.store.records import Message
+from cache.store.records import LogMessage
 
 T = TypeVar("T")
 
@@ -57,7 +57,7 @@ class Stream(ABC, Generic[T]):
         self._id = reader
         self._fetched: dict[At, bytes] = {}
         """For each log: the place of the last message in `_queue`, or before it."""
-        self._queue: deque[tuple[At, Message]] = deque()
+        self._queue: deque[tuple[At, LogMessage]] = deque()
         self._seen: Mapping[At, int] = {}
         self._look_at = 0.0
         self._state = "new"
@@ -67,11 +67,11 @@ class Stream(ABC, Generic[T]):
         """Begin to follow a log, and return the place after which to read."""
 
     @abstractmethod
-    async def _fetch(self, at: At, after: bytes) -> list[Message]:
+    async def _fetch(self, at: At, after: bytes) -> list[LogMessage]:
         """Return the next messages of a log."""
 
     @abstractmethod
-    def _take(self, at: At, message: Message) -> T | None:
+    def _take(self, at: At, message: LogMessage) -> T | None:
         """Return what the reader gets for a message, or None to skip it."""
 
     async def _begin(self) -> None:

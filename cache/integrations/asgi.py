@@ -8,7 +8,7 @@ from typing import Any  # ASGI messages mix types.
 
 from cache.api import Cache
 from cache.integrations import http_rules as rules
-from cache.integrations.http_guard import Guard
+from cache.integrations.http_guard import HttpGuard
 from cache.integrations.http_store import Resource, Response
 
 Message = MutableMapping[str, Any]
@@ -26,7 +26,7 @@ class HttpCache:
     def __init__(self, app: App, cache: Cache[Any], *, body_max_bytes: int = 512 * 1024) -> None:
         self._app = app
         self._cache = cache.namespace("http")
-        self._guard = Guard(self._cache)
+        self._guard = HttpGuard(self._cache)
         self._body_max_bytes = body_max_bytes
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:

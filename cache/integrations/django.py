@@ -166,7 +166,7 @@ class Cache(BaseCache):
         except OUTAGES as error:
             self._ignore(error)
 
-    def _uncommitted(self, name: str) -> uncommitted.Kept | None:
+    def _uncommitted(self, name: str) -> uncommitted.UncommittedLoad | None:
         """Return the load of a key whose value waits for this thread's commit."""
         kept = uncommitted.kept_here(self.shared._view, name)
         return kept if kept and self.shared._run(kept.usable) else None

@@ -8,7 +8,7 @@ from typing import Final
 
 from cache.features import all_keys
 from cache.features.backend import run_each
-from cache.features.entries.operations import Forget
+from cache.features.entries.operations import DropEntry
 from cache.features.loads.operations import RevokeLoads
 from cache.features.views import View
 
@@ -31,7 +31,7 @@ async def clear_prefix(view: View, prefix: str, version: object, starts: Iterabl
         await all_keys.clear(handle, f"{prefix}:{version}:")  # It is faster than the scan.
     async for page in all_keys.scan(view, f"{prefix}:", None, all_keys.BATCH):
         own = (key for key in page.values() if isinstance(key, str) and is_own(key))
-        handle.deletes += sum(await run_each(backend, [Forget(view.at(key)) for key in own]))
+        handle.deletes += sum(await run_each(backend, [DropEntry(view.at(key)) for key in own]))
 
 
 async def revoke_loads(view: View, starts: Iterable[str]) -> None:

@@ -8,11 +8,11 @@ from typing import Any  # Any: Django has no types.
 from django.core.cache import caches
 from redis import Redis
 
-from cache.backends.host import Host
 from cache.backends.redis.backend import RedisBackend
 from cache.backends.redis.clients import Blocking
-from cache.cluster.discovery.hosts import local_host_of
+from cache.cluster.hosting.host import Host
 from cache.cluster.ids import parse_address
+from cache.cluster.membership.discovery.hosts import local_host_of
 from cache.errors import ConfigError, UnavailableError
 from cache.features.drivers import drive
 from cache.integrations.django import Cache

@@ -17,8 +17,14 @@ from dogpile.cache.api import (
 )
 
 from cache.errors import ConfigError, LockTimeoutError
-from cache.features.entries.operations import Forget
-from cache.features.loads.operations import BeginOwnLoad, EndLoad, Granted, Running, StoreReserved
+from cache.features.entries.operations import DropEntry
+from cache.features.loads.operations import (
+    BeginOwnLoad,
+    EndLoad,
+    LoadGranted,
+    Running,
+    StoreReserved,
+)
 from cache.features.views import View
 from cache.integrations.stored import count_unreadable
 from cache.sync import SyncCache, SyncLock
@@ -95,7 +101,7 @@ class _Creation:
         while not self._right:
             begin = BeginOwnLoad(self._at, self._attempt, min_ttl=math.inf, replaced=replaced)
             turn = await handle.backend.run(begin)
-            if isinstance(turn, Granted):
+            if isinstance(turn, LoadGranted):
                 self._right = turn.right
             elif isinstance(turn, Running):  # The mutex alone decides who waits.
                 replaced = turn.attempt
@@ -109,7 +115,7 @@ class _Creation:
         if await handle.backend.run(end):
             handle.sets += 1
         else:
-            await handle.backend.run(Forget(self._at, keeps_load=True))
+            await handle.backend.run(DropEntry(self._at, keeps_load=True))
 
     def end(self) -> None:
         """Give up the right, if no value has used it."""

@@ -7,19 +7,19 @@ from typing import Any  # Stored records mix types.
 
 from cache.api import Cache
 from cache.decorator.options import check_options
-from cache.decorator.policy import Policy
+from cache.decorator.policy import FreshnessPolicy
 from cache.decorator.tasks import BackgroundTasks, Work
 from cache.decorator.waiting import within
 from cache.errors import CacheError
 from cache.features.entries.reads import cached
 
 
-class Guard:
+class HttpGuard:
     """Runs the cache operations of one `HttpCache`, and logs their errors instead of raising them."""
 
     def __init__(self, cache: Cache[Any]) -> None:
         self._cache = cache
-        self._policy = Policy(check_options({}), "HttpCache")
+        self._policy = FreshnessPolicy(check_options({}), "HttpCache")
         self._tasks = BackgroundTasks()
 
     async def attempt(self, key: str, work: Work) -> Any:
@@ -52,5 +52,7 @@ class Guard:
         except CacheError as error:
             self._policy.read_failed(error)
             return None
-        self._policy.counts.hits += 1  # `Policy.read_failed` then restarts its count of failures.
+        self._policy.counts.hits += (
+            1  # `FreshnessPolicy.read_failed` then restarts its count of failures.
+        )
         return result

@@ -15,9 +15,9 @@ from functools import partial
 from typing import Any  # Scopes and stored records mix types.
 
 from cache.api import Cache
-from cache.features.loads.operations import EndLoad, Reserve, StoreReserved
+from cache.features.loads.operations import EndLoad, ReserveLoad, StoreReserved
 from cache.integrations import http_rules as rules
-from cache.integrations.http_guard import Guard
+from cache.integrations.http_guard import HttpGuard
 from cache.integrations.stored import digest
 
 Response = tuple[int, rules.Headers, bytes]
@@ -30,7 +30,7 @@ Index = list[Any]
 class Resource:
     """Reads and writes the response to one ASGI request."""
 
-    def __init__(self, cache: Cache[Any], guard: Guard, scope: Mapping[str, Any]) -> None:
+    def __init__(self, cache: Cache[Any], guard: HttpGuard, scope: Mapping[str, Any]) -> None:
         self._cache = cache
         self._guard = guard
         self.request = list(scope["headers"])  # The application may change its scope.
@@ -73,7 +73,7 @@ class Resource:
                 return status, [*headers, (b"age", b"%d" % age)], body
         backend, at = self._cache._handle.backend, self._cache._view.at(self._key)
         if self._cache._handle.database is None:
-            self._right = await backend.run(Reserve(at, backend.random.getrandbits(63) | 1))
+            self._right = await backend.run(ReserveLoad(at, backend.random.getrandbits(63) | 1))
         return None
 
     async def _save(self, response: Response) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Final  # The cache may hold other values, too.
 from cache.api import Cache
 from cache.errors import ConfigError
 from cache.features.limits import count_hit
-from cache.features.sliding_window import Verdict
+from cache.features.sliding_window import HitVerdict
 from cache.integrations.stored import digest
 from cache.sync import SyncCache
 from cache.values.durations import parse_rate
@@ -30,7 +30,7 @@ class Limiter:
         self._limit, self._window = parse_rate(rate)
         self._cache = cache.namespace(f"rate:{name!r}:{self._limit}/{self._window}")
 
-    async def hit(self, key: Key, *, cost: int = 1) -> Verdict:
+    async def hit(self, key: Key, *, cost: int = 1) -> HitVerdict:
         """Count a hit if the limit allows it. A `cost` of 0 only reads.
 
         Raises:
@@ -52,7 +52,7 @@ class SyncLimiter:
         self._limiter = Limiter(cache.cache, rate, name=name)
         self._run = cache._run
 
-    def hit(self, key: Key, *, cost: int = 1) -> Verdict:
+    def hit(self, key: Key, *, cost: int = 1) -> HitVerdict:
         """Count a hit if the limit allows it. A `cost` of 0 only reads.
 
         Raises:

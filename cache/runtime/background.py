@@ -374,7 +374,7 @@ def check_may_wait(target: asyncio.AbstractEventLoop, *, may_block_loop: bool = 
         raise WrongLoopError("the cache's event loop is not running")
 
 
-class Call(concurrent.futures.Future[R]):
+class LoopCall(concurrent.futures.Future[R]):
     """The future of a coroutine that runs on another thread's loop. One thread may wait for it.
 
     A signal handler can interrupt that thread anywhere, and `asyncio.run_coroutine_threadsafe` then has
@@ -396,7 +396,7 @@ class Call(concurrent.futures.Future[R]):
         self._has_ended = False
         self._end = threading.Lock()
         self._end.acquire()
-        self.add_done_callback(Call._wake)  # type: ignore[arg-type]  # The argument is this call.
+        self.add_done_callback(LoopCall._wake)  # type: ignore[arg-type]  # The argument is this call.
 
     def wait(self) -> None:
         """Block until the call has ended. A call that its loop has discarded ends as cancelled."""
@@ -445,7 +445,7 @@ class Call(concurrent.futures.Future[R]):
         self._end.release()
 
 
-def wait_for(call: Call[R]) -> R:
+def wait_for(call: LoopCall[R]) -> R:
     """Wait for a coroutine on another thread's loop and return its result. An interruption cancels it.
 
     Raises:
@@ -479,7 +479,7 @@ def submit(
     *args: object,
     on_end: Callable[[object], None] | None = None,
     **kwargs: object,
-) -> Call[R]:
+) -> LoopCall[R]:
     """Start a coroutine on a loop that runs in another thread. The loop calls `on_end` after it.
 
     Raises:
@@ -490,7 +490,7 @@ def submit(
         raise TypeError(
             f"an async function is required, but it returned {type(coroutine).__name__}"
         )
-    call = Call(loop, coroutine)
+    call = LoopCall(loop, coroutine)
     if on_end is not None:
         call.add_done_callback(on_end)
     try:

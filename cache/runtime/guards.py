@@ -1,4 +1,4 @@
-"""`Guard`: keeps a SQLite database safe when other code in the process opens and closes its files.
+"""`WalGuard`: keeps a SQLite database safe when other code in the process opens and closes its files.
 
 SQLite's locks belong to the process, and the system drops them all when that closes any descriptor of the
 file. A task that archives `data_dir` does so. The next process would then take itself for the only user, and
@@ -35,7 +35,7 @@ WRITER, CHECKPOINTER = 256, 257
 """Our own bytes of the index."""
 
 
-class Guard:
+class WalGuard:
     """The lasting locks of one connection to a database in WAL mode. A forked child may only `close` it.
 
     Raises:
@@ -50,7 +50,7 @@ class Guard:
         self._end_checkpoint = unlocker(self.index, CHECKPOINTER)
 
     @classmethod
-    def of(cls, connection: apsw.Connection) -> Guard:
+    def of(cls, connection: apsw.Connection) -> WalGuard:
         """Return a guard that also keeps the log from programs such as `sqlite3`, by a second descriptor."""
         connection.execute("select count(*) from sqlite_schema").fetchall()
         guard = cls(database := Path(connection.filename))

@@ -18,6 +18,10 @@ from typing import Final
 
 from cache.runtime.threads import DaemonThreads
 
+STALE_SECONDS_MAX: Final = 3600.0
+"""Age at which an answer is no longer used, because the host may have been retired."""
+
+
 NAMES_MAX: Final = 4096
 """Names whose lookups are kept. Membership updates can bring any names."""
 

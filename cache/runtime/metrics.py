@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 
-class Counter:
+class MetricCounter:
     """A number that only rises."""
 
     __slots__ = ("value",)
@@ -25,15 +25,15 @@ class Metrics:
     """A registry of named readings."""
 
     def __init__(self) -> None:
-        self._counters: dict[str, Counter] = {}
+        self._counters: dict[str, MetricCounter] = {}
         self._gauges: dict[str, Callable[[], float]] = {}
         self._groups: list[Callable[[], Mapping[str, float]]] = []
 
-    def counter(self, name: str) -> Counter:
+    def counter(self, name: str) -> MetricCounter:
         """Return the counter `name`, creating it on first use."""
         counter = self._counters.get(name)
         if counter is None:
-            counter = self._counters[name] = Counter()
+            counter = self._counters[name] = MetricCounter()
         return counter
 
     def gauge(self, name: str, read: Callable[[], float]) -> None:

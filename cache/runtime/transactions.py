@@ -127,7 +127,7 @@ def _thread_of_request(loop: asyncio.AbstractEventLoop) -> Executor | None:
     return thread or AsyncToSync.loop_thread_executors.get(loop)
 
 
-class Connections:
+class DjangoConnections:
     """The connections of all threads. Django hides those of a thread while that runs an event loop."""
 
     def __init__(self) -> None:
@@ -163,4 +163,4 @@ class Connections:
         return found
 
 
-CONNECTIONS: Final = Connections()
+CONNECTIONS: Final = DjangoConnections()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from msgspec.msgpack import decode, encode
 
-from cache.store.hot_keys import Place, Sample, add_samples
+from cache.store.hot_keys import Place, ReadSample, add_samples
 from cache.store.operation import Operation
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ KEPT_SECONDS: Final = 86400.0
 """Seconds after its last call at which a map's counts are forgotten."""
 
 
-class Calls(NamedTuple):
+class CallCounts(NamedTuple):
     """The calls of one map."""
 
     hits: int = 0
@@ -34,13 +34,13 @@ class Calls(NamedTuple):
     sets: int = 0
     deletes: int = 0
 
-    def plus(self, other: Calls) -> Calls:
+    def plus(self, other: CallCounts) -> CallCounts:
         """Return the sums."""
-        return Calls(*map(operator.add, self, other))
+        return CallCounts(*map(operator.add, self, other))
 
-    def minus(self, other: Calls) -> Calls:
+    def minus(self, other: CallCounts) -> CallCounts:
         """Return the differences."""
-        return Calls(*map(operator.sub, self, other))
+        return CallCounts(*map(operator.sub, self, other))
 
 
 class FunctionCalls(NamedTuple):
@@ -96,7 +96,7 @@ class Counting(Protocol):
     name: str
     functions: Functions
 
-    def _take_calls(self) -> Calls:
+    def _take_calls(self) -> CallCounts:
         """Return the calls since the last time."""
         ...
 
@@ -106,8 +106,8 @@ class Tally:
 
     def __init__(self) -> None:
         self._handles: set[weakref.ref[Counting]] = set()
-        self._added: deque[tuple[str, Calls, dict[str, FunctionCalls]]] = deque()
-        self.sample = Sample()
+        self._added: deque[tuple[str, CallCounts, dict[str, FunctionCalls]]] = deque()
+        self.sample = ReadSample()
 
     def follow(self, handle: Counting) -> None:
         """Include a handle's calls while it lives. It must `add` its last ones itself."""
@@ -129,14 +129,14 @@ class Tally:
         self.take()
         self.sample.take()
 
-    def take(self) -> tuple[dict[str, Calls], dict[Function, FunctionCalls]]:
+    def take(self) -> tuple[dict[str, CallCounts], dict[Function, FunctionCalls]]:
         """Return the new calls of each map and function. Only one thread at a time may do this."""
         for handle in self.handles():
             self.add(handle)
-        maps, functions = dict[str, Calls](), dict[Function, FunctionCalls]()
+        maps, functions = dict[str, CallCounts](), dict[Function, FunctionCalls]()
         for _ in range(len(self._added)):
             name, calls, of_functions = self._added.popleft()
-            maps[name] = maps.get(name, Calls()).plus(calls)
+            maps[name] = maps.get(name, CallCounts()).plus(calls)
             for function, one in of_functions.items():
                 functions[name, function] = one.plus(
                     functions.get((name, function), FunctionCalls())
@@ -147,7 +147,7 @@ class Tally:
 class AddCalls(Operation[None], frozen=True):
     """Adds to the counts of maps and functions. Any shard may take them."""
 
-    calls: dict[str, Calls]
+    calls: dict[str, CallCounts]
     functions: dict[Function, FunctionCalls]
     samples: dict[Place, int]
 
@@ -156,7 +156,7 @@ class AddCalls(Operation[None], frozen=True):
             add_samples(rows, now, self.samples)
         for name, calls in self.calls.items():
             earlier = rows.records.get(CALLS, name.encode(), now)
-            total = calls.plus(decode(earlier, type=Calls) if earlier else Calls())
+            total = calls.plus(decode(earlier, type=CallCounts) if earlier else CallCounts())
             rows.records.put(CALLS, name.encode(), encode(total), deadline=now + KEPT_SECONDS)
         for function, news in self.functions.items():
             earlier = rows.records.get(FUNCTIONS, key := encode(function), now)
@@ -170,7 +170,7 @@ def functions_in(rows: Rows, now: float) -> dict[Function, FunctionCalls]:
     return {decode(key, type=Function): decode(calls, type=FunctionCalls) for key, calls in found}
 
 
-def calls_in(rows: Rows, now: float) -> dict[str, Calls]:
+def calls_in(rows: Rows, now: float) -> dict[str, CallCounts]:
     """Return a shard's part of the counts of each map."""
     found = rows.records.items(CALLS, now)
-    return {name.decode(): decode(calls, type=Calls) for name, calls in found}
+    return {name.decode(): decode(calls, type=CallCounts) for name, calls in found}

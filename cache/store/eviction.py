@@ -21,7 +21,7 @@ from cache.store.header import READ_MASK, Header
 from cache.store.operation import Operation
 from cache.store.policies import OLDEST
 from cache.store.rows import VERSIONS_PER_SECOND, Rows, Totals
-from cache.store.settings import Settings
+from cache.store.settings import StoreSettings
 
 SAMPLE: Final = 32
 """Entries that a round looks at in each shard."""
@@ -42,7 +42,7 @@ Try = Callable[[Operation[Any]], Any]  # Any: the operation's result
 """Runs an operation once. Returns None if another process is in the way."""
 
 
-class Candidate(Struct, frozen=True, order=True, gc=False):
+class EvictionCandidate(Struct, frozen=True, order=True, gc=False):
     """An entry of a sample."""
 
     map: str
@@ -52,7 +52,7 @@ class Candidate(Struct, frozen=True, order=True, gc=False):
     deadline: float
 
 
-class Sample(Operation[list[Candidate]], frozen=True):
+class Sample(Operation[list[EvictionCandidate]], frozen=True):
     """Returns some entries of a map. Without a name, chance picks one, in proportion to its bytes."""
 
     chance: float
@@ -60,12 +60,12 @@ class Sample(Operation[list[Candidate]], frozen=True):
     spares_databases: bool
     writes = False
 
-    def apply(self, rows: Rows, now: float) -> list[Candidate]:
+    def apply(self, rows: Rows, now: float) -> list[EvictionCandidate]:
         if not (name := self.at[0] or rows.spread.draw(self.chance, self.spares_databases)):
             return []
-        found = [Candidate(name, *row) for row in rows.sample(name, self.share, SAMPLE)]
+        found = [EvictionCandidate(name, *row) for row in rows.sample(name, self.share, SAMPLE)]
         if len(found) < SAMPLE and not self.at[0] and rows.spread.has_many:
-            found += starmap(Candidate, rows.sample_after(name, SAMPLE - len(found)))
+            found += starmap(EvictionCandidate, rows.sample_after(name, SAMPLE - len(found)))
         if self.spares_databases and not self.at[0]:
             return [one for one in found if not one.map.startswith(DATABASE)]
         return found
@@ -74,7 +74,7 @@ class Sample(Operation[list[Candidate]], frozen=True):
 class Evict(Operation[bool], frozen=True):
     """Removes entries of a sample."""
 
-    victims: list[Candidate]
+    victims: list[EvictionCandidate]
     frees = True
 
     def apply(self, rows: Rows, now: float) -> bool:
@@ -120,7 +120,7 @@ class Upkeep:
     def __init__(
         self,
         header: Header,
-        settings: Settings,
+        settings: StoreSettings,
         attempt: Try,
         parts: Callable[[str], list[At]],
         chance: Callable[[], float],
@@ -232,7 +232,7 @@ class Upkeep:
         *,
         wanted_bytes: float,
         wanted_entries: float = 0,
-    ) -> list[Candidate]:
+    ) -> list[EvictionCandidate]:
         """Evict up to a quarter of a sample, but never the entry that was just written."""
         # Python's writes to a database are not refused, so the limit itself has the last word.
         spares = self._settings.is_gathering or sum(self._header.pinned) <= self._settings.limit
@@ -240,13 +240,13 @@ class Upkeep:
             self._attempt(Sample(at, self._chance(), self._chance(), spares)) for at in places
         )
         sample = [one for found in samples for one in found or () if one.spot != self._latest[2]]
-        victims: dict[int, list[Candidate]] = {}
+        victims: dict[int, list[EvictionCandidate]] = {}
         for count, one in enumerate(self._in_order(sample, now)[: math.ceil(len(sample) / 4)]):
             if wanted_bytes <= 0 and count >= wanted_entries:
                 break
             victims.setdefault(one.spot >> SHARD_SHIFT, []).append(one)
             wanted_bytes -= one.bytes
-        evicted: list[Candidate] = []
+        evicted: list[EvictionCandidate] = []
         for at in places:
             if (here := victims.get(at[2] >> SHARD_SHIFT)) and self._attempt(Evict(at, here)):
                 evicted += here
@@ -254,7 +254,7 @@ class Upkeep:
                     self._purges.setdefault(at, 1)
         return evicted
 
-    def _in_order(self, sample: list[Candidate], now: float) -> list[Candidate]:
+    def _in_order(self, sample: list[EvictionCandidate], now: float) -> list[EvictionCandidate]:
         reads, origin, rules = self._header.reads, self._settings.origin, self._settings.rules
         by_age = {name for name in {one.map for one in sample} if rules(name).eviction == OLDEST}
         ranked = []

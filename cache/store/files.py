@@ -18,7 +18,7 @@ import apsw
 
 from cache.errors import IndeterminateError, OverloadedError, UnavailableError
 from cache.runtime.forks import delaying_forks
-from cache.runtime.guards import Guard
+from cache.runtime.guards import WalGuard
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.system import machine
 from cache.runtime.system.processor import NEEDS_FENCES
@@ -40,7 +40,7 @@ from cache.store.operation import Check, Operation
 from cache.store.reserve import FULL_BYTES
 from cache.store.rows import Rows
 from cache.store.schema import SCHEMA
-from cache.store.settings import Settings
+from cache.store.settings import StoreSettings
 from cache.store.shards import (
     BusyError,
     DamagedError,
@@ -106,7 +106,7 @@ class _Shard:
         self.rows: Rows | None = None
         self.connection: apsw.Connection
         self.file: ShardFile | None = None
-        self.guard: Guard | None = None
+        self.guard: WalGuard | None = None
         """Watches over each call, unless the files are in memory, where no backup looks."""
         self.log_pages = 0
         self.generation, self.cell = 1, cell_of(number, 1)
@@ -150,7 +150,7 @@ class Files:
         self.header = Header() if life is None else life.header
         self.holder = os.getpid() if life is None else life.seats.holder
         self.pid = os.getpid()
-        self.settings = Settings()
+        self.settings = StoreSettings()
         self.settings.origin = origin
         self.trusted_until = -math.inf
         """The monotonic instant until which the files may be used without a check."""
@@ -538,7 +538,7 @@ class Files:
                 shard.close()
 
 
-def _require_held(guard: Guard) -> None:
+def _require_held(guard: WalGuard) -> None:
     if not guard.has_held():
         raise BusyError("other code of this process has closed a file during a read")
 

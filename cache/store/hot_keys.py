@@ -53,7 +53,7 @@ def _turns() -> bytes:
 _TURNS: Final = _turns()
 
 
-class Sample:
+class ReadSample:
     """The sampled reads of one backend. It takes no lock, so threads may lose a count."""
 
     def __init__(self) -> None:

@@ -101,7 +101,7 @@ def after_prefix(prefix: bytes) -> bytes:
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\xff" * (len(prefix) + 16)
 
 
-class Message(NamedTuple):
+class LogMessage(NamedTuple):
     """A row of a log."""
 
     place: bytes
@@ -170,7 +170,7 @@ class Logs:
         *,
         count_max: float = math.inf,
         bytes_max: float = math.inf,
-    ) -> list[Message]:
+    ) -> list[LogMessage]:
         """Return up to `limit` messages after a place. Skip those that these bounds would drop.
 
         A reader beyond the end has read the log of another side of a split. It gets a gap without a value.
@@ -179,7 +179,7 @@ class Logs:
         if last is None or last[0] == after:
             return []
         if last[0] < after:
-            return [Message(last[0], b"", None)]
+            return [LogMessage(last[0], b"", None)]
         end, ordinal, start, size = last
         messages, read_bytes = [], 0
         for place, value in self._run(
@@ -187,7 +187,7 @@ class Logs:
             " and (place = ? or ordinal > ? and start >= ?) order by place limit ?",
             (name, after, end, ordinal - count_max, start + size - bytes_max, limit),
         ):
-            messages.append(Message(place, value, _missed(after, place)))
+            messages.append(LogMessage(place, value, _missed(after, place)))
             after, read_bytes = place, read_bytes + len(value)
             if read_bytes > 1 << 20:
                 break

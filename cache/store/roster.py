@@ -35,7 +35,7 @@ PASSING: Final = b"-"
 """The same for a process whose ordinary end leaves its file, and must not pass for a death."""
 
 
-class Process(NamedTuple):
+class ListedProcess(NamedTuple):
     """A process that has the application's cache or jobs open, or had them when it died."""
 
     pid: int
@@ -121,15 +121,15 @@ class Roster:
             self._remove()
 
 
-def processes_at(place: Place) -> list[Process]:
+def processes_at(place: Place) -> list[ListedProcess]:
     """Return the processes that live, and the latest that have died, in the order of their starts."""
-    found: list[tuple[Process, Path]] = []
+    found: list[tuple[ListedProcess, Path]] = []
     with suppress(OSError):
         for path in _folder(place).iterdir():
             with suppress(OSError, ValueError):
                 if path.stat().st_size:
                     pid, since_ns = map(int, path.name.split("-"))
-                    found.append((Process(pid, since_ns / 1e9, _death_of(path)), path))
+                    found.append((ListedProcess(pid, since_ns / 1e9, _death_of(path)), path))
     dead = sorted((one for one in found if one[0].died_at), key=lambda one: one[0].died_at or 0)
     for one in dead[:-DEATHS_MAX]:
         found.remove(one)

@@ -22,7 +22,7 @@ from cache.store.items import REMOVALS, Head, Item, Items, encode_head, head_of
 from cache.store.large_values import LARGE_BYTES, REFERENCE, REFERS, SPARE_BYTES_MAX, LargeValues
 from cache.store.records import Logs, Records, after_prefix, number_of
 from cache.store.schema import MAP_SHIFT, PAGE_BYTES, PROBE_BITS, PROBES, WATCH_MAPS, weight
-from cache.store.settings import Settings, file_bytes_max
+from cache.store.settings import StoreSettings, file_bytes_max
 from cache.store.spread import Spread
 from cache.store.terms import TAG, field_terms, tag_term
 from cache.values.codec import COLLECTION, is_collection, key_starts, require_plain
@@ -144,7 +144,7 @@ class Rows:
         connection: apsw.Connection,
         shard: int,
         header: Header,
-        settings: Settings,
+        settings: StoreSettings,
         caller: int,
         is_alive: Callable[[int], bool],
     ) -> None:

@@ -54,7 +54,7 @@ class Statement(Struct, frozen=True):
         return any(policy.get("max_idle") for policy in self.policies.values())
 
 
-class Settings:
+class StoreSettings:
     """The settings that are in force, as this process last read them."""
 
     def __init__(self) -> None:

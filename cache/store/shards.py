@@ -19,7 +19,7 @@ from typing import Final
 
 import apsw
 
-from cache.runtime.guards import Guard
+from cache.runtime.guards import WalGuard
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.system.files import read_at
 from cache.runtime.system.locks import lock_file, open_folder, unlock_file
@@ -62,7 +62,7 @@ class ShardFile:
         try:
             if not set(os.listdir(folder)) >= FILES:  # noqa: PTH208  # Only the names count.
                 raise FileNotFoundError
-            self.guard = Guard(folder / FILE)
+            self.guard = WalGuard(folder / FILE)
         except FileNotFoundError:
             raise DamagedError("one of its files is gone") from None
         self.connection: apsw.Connection

@@ -18,7 +18,7 @@ BACKED: Final = "backed"
 
 
 class ReadSettings(Operation[tuple[dict[int, list[Statement]], dict[str, float]]], frozen=True):
-    """Returns the statements of each live process, and what `State` has noted of each map's database."""
+    """Returns the statements of each live process, and what is noted of each map's database."""
 
     writes = False
 
@@ -49,7 +49,7 @@ class NoteDatabases(Operation[None], frozen=True):
                     rows.records.put(BACKED, name.encode(), encode(said))
 
 
-class State(NoteDatabases, frozen=True):
+class StateSettings(NoteDatabases, frozen=True):
     """Also replaces the statements of the calling process, and removes those of the dead."""
 
     def apply(self, rows: Rows, now: float) -> None:

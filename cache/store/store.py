@@ -54,7 +54,7 @@ from cache.store.operation import Check, Operation
 from cache.store.roster import Roster
 from cache.store.settings import Statement
 from cache.store.shards import BusyError
-from cache.store.stating import AT, LimitIdleTimes, ReadSettings, State
+from cache.store.stating import AT, LimitIdleTimes, ReadSettings, StateSettings
 from cache.values.codec import encode_key
 from cache.values.entries import UNKNOWN
 from cache.values.keys import Key, memory_of
@@ -529,7 +529,7 @@ class Store:
             if any(one.has_max_idle and one.policies not in known for one in own):
                 self._unlimited = parts("")
             with suppress(OverloadedError):  # Reads and deletes must work on a full disk.
-                files.run(State(AT, own))
+                files.run(StateSettings(AT, own))
                 seen = header.numbers[SETTINGS] = header.new_stamp()
                 stated, backed = files.run(ReadSettings(AT))
             stated[files.holder] = own

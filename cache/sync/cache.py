@@ -15,9 +15,10 @@ from cache.features.entries.reads import get_elsewhere
 from cache.features.hints import hint_at
 from cache.runtime.background import IS_INSPECTED
 from cache.runtime.threads import running_loop
+from cache.sync.consistent import SyncConsistent
 from cache.sync.derived import BlockingMethods
 from cache.sync.engines import Engine, LoopEngine, called
-from cache.sync.locks import SyncLock, consistent_hold
+from cache.sync.locks import SyncLock
 from cache.sync.mapping import CacheMapping, Subscripts
 from cache.urls import open_cache
 from cache.values.durations import BLANKS, DEFAULT, Wait
@@ -213,11 +214,16 @@ class SyncCache(BlockingMethods[V], Subscripts[V]):
             NoQuorumError: too few hosts are reachable.
             ConfigError: the cache was not opened with `cluster://`.
         """
+        return self.consistent.lock(name, wait=wait)
+
+    @property
+    def consistent(self) -> SyncConsistent:
+        """The consistent structures, with the methods of `node.consistent` and no `await`."""
         engine = self._engine
         # A session needs an event loop that keeps it alive.
         if engine.is_direct and engine.opening.has_node:
             engine = LoopEngine(engine.opening, None, may_block_loop=True)
-        return SyncLock(engine, partial(consistent_hold, engine.opening, name), wait)
+        return SyncConsistent(engine)
 
     def cached(self, *misplaced: Never, **options: Unpack[CachedOptions]) -> BlockingDecorator:
         """Return a decorator that stores function results in this cache. See `cache.cached`."""

@@ -13,7 +13,7 @@ from cache.sync.engines import Engine, Method
 from cache.values.durations import Wait
 
 if TYPE_CHECKING:
-    from cache.cluster.consistent.lock import ConsistentLock
+    from cache.consistent.lock import ConsistentLock
     from cache.features.locks import Lock, LockToken
 
 

@@ -21,10 +21,10 @@ from typing import Any, Final, Self
 
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
-from cache.cluster.environment import Environment
+from cache.cluster.net.environment import Environment
 from cache.errors import CacheError
 from cache.runtime.asyncio_cleanup import time_limit
-from cache.testing.consensus import GroupView
+from cache.testing.consensus import ObservedGroup
 from cache.testing.members import ClientHandle, MemberHandle
 from cache.testing.worlds.base import ClusterWorld, UnsupportedFaultError
 from cache.values.keys import Key
@@ -376,19 +376,19 @@ class TestCluster:
         self, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> int | None:
         """Return the index of the member that claims leadership in the highest term, or None."""
-        return await GroupView(self, group, among).leader()
+        return await ObservedGroup(self, group, among).leader()
 
     async def wait_for_leader(
         self, timeout: float = 30.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> int:
         """Wait until a member claims leadership, and return its index."""
-        return await GroupView(self, group, among).wait_for_leader(timeout)
+        return await ObservedGroup(self, group, among).wait_for_leader(timeout)
 
     async def wait_for_no_leader(
         self, timeout: float = 30.0, *, among: Sequence[int] | None = None, group: str = "main"
     ) -> None:
         """Wait until no member claims leadership."""
-        await GroupView(self, group, among).wait_for_no_leader(timeout)
+        await ObservedGroup(self, group, among).wait_for_no_leader(timeout)
 
     async def wait_for_consensus(
         self, timeout: float = 60.0, *, among: Sequence[int] | None = None, group: str = "main"
@@ -400,7 +400,7 @@ class TestCluster:
         Returns:
             The index of the leader, which is one of the queried members and confirms its role.
         """
-        return await GroupView(self, group, among).wait_for_consensus(timeout)
+        return await ObservedGroup(self, group, among).wait_for_consensus(timeout)
 
     async def wait_for_voters(
         self, count: int, timeout: float = 60.0, *, group: str = "main"
@@ -410,7 +410,7 @@ class TestCluster:
         Returns:
             The sorted names of the voters.
         """
-        return await GroupView(self, group, None).wait_for_voters(count, timeout)
+        return await ObservedGroup(self, group, None).wait_for_voters(count, timeout)
 
     async def wait_for_equal_states(
         self, timeout: float = 60.0, *, among: Sequence[int] | None = None, group: str = "main"
@@ -420,11 +420,11 @@ class TestCluster:
         Raises:
             AssertionError: the wait timed out, or the states differ at the same index.
         """
-        return await GroupView(self, group, among).wait_for_equal_states(timeout)
+        return await ObservedGroup(self, group, among).wait_for_equal_states(timeout)
 
     async def has_quorum(self, *, among: Sequence[int] | None = None, group: str = "main") -> bool:
         """Return whether the members are a majority of the voters that the most up-to-date one knows."""
-        return await GroupView(self, group, among).has_quorum()
+        return await ObservedGroup(self, group, among).has_quorum()
 
     # -- data --------------------------------------------------------------------------------
 

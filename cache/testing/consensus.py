@@ -39,7 +39,7 @@ class Waiting(Protocol):
         ...
 
 
-class GroupView:
+class ObservedGroup:
     """One group, as the running members of a cluster see it, or those `among` them."""
 
     def __init__(self, cluster: Waiting, group: str, among: Sequence[int] | None = None) -> None:

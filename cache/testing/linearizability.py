@@ -35,7 +35,7 @@ from typing import Final
 from cache.errors import CacheError
 from cache.testing.history import Operation, Outcome, read_history
 from cache.testing.models import MODELS, Model
-from cache.testing.search import Budget, Search
+from cache.testing.search import Budget, OrderSearch
 from cache.testing.timeline import draw
 
 STEPS_MAX: Final = 2_000_000
@@ -101,7 +101,7 @@ class KeyReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class HistoryReport:
     """The result of checking a history."""
 
     keys: list[KeyReport]
@@ -141,7 +141,7 @@ def check(
     steps_max: int = STEPS_MAX,
     timeout: float = math.inf,
     shrink: bool = True,
-) -> Report:
+) -> HistoryReport:
     """Check a history, key by key.
 
     Args:
@@ -159,7 +159,7 @@ def check(
     for operation in operations:
         by_key.setdefault(model.key(operation), []).append(operation)
     keys = sorted(by_key)
-    return Report(
+    return HistoryReport(
         [_check_key(key, by_key[key], model, steps_max, deadline, shrink) for key in keys]
     )
 
@@ -173,7 +173,7 @@ def _check_key(
     shrink: bool,
 ) -> KeyReport:
     budget = Budget(steps_max, lambda: time.monotonic() >= deadline)
-    found = Search(model, operations).run(budget)
+    found = OrderSearch(model, operations).run(budget)
     steps = steps_max - max(0, budget.steps)
     if found.order is not None:
         return KeyReport(key, Verdict.LINEARIZABLE, len(operations), steps, order=found.order)
@@ -206,7 +206,7 @@ def _first_unexplained(
 
     def is_violated(count: int) -> bool:
         prefix = _prefix(operations, ends[count])
-        return Search(model, prefix).run(Budget(steps_max)).blocked is not None
+        return OrderSearch(model, prefix).run(Budget(steps_max)).blocked is not None
 
     low, high = 0, 1
     while high < len(ends) and not is_violated(high - 1):
@@ -263,7 +263,7 @@ def _core(prefix: list[Operation], model: Model, deadline: float) -> list[Operat
 def _is_violated(prefix: list[Operation], kept: list[int], model: Model, budget: Budget) -> bool:
     certain = dict.fromkeys(kept)
     history = [o if i in certain else _weakened(o) for i, o in enumerate(prefix)]
-    return Search(model, history).run(budget).blocked is not None
+    return OrderSearch(model, history).run(budget).blocked is not None
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

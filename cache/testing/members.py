@@ -32,7 +32,7 @@ class Caller(Protocol):
         ...
 
 
-class Backend(Caller, Protocol):
+class MemberDriver(Caller, Protocol):
     """One member, as its world runs it."""
 
     async def inspect(self, what: str) -> Any:
@@ -127,7 +127,7 @@ class MemberHandle:
     """One member of a test cluster."""
 
     def __init__(
-        self, *, index: int, name: str, member: MemberId, address: Address, backend: Backend
+        self, *, index: int, name: str, member: MemberId, address: Address, backend: MemberDriver
     ) -> None:
         self.index = index
         self.name = name

@@ -44,7 +44,7 @@ class Budget:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """The result of a search: an order, a blocked operation, or neither if the budget ran out."""
 
     order: list[Operation] | None = None
@@ -78,7 +78,7 @@ class _Configuration(NamedTuple):
 
 
 @dataclass(slots=True)
-class Search:
+class OrderSearch:
     """One search through the operations of one key."""
 
     model: Model
@@ -146,7 +146,7 @@ class Search:
         client = operation.client if self.model.knows_clients else None
         return operation.name, operation.argument, client
 
-    def run(self, budget: Budget) -> Found:
+    def run(self, budget: Budget) -> SearchResult:
         """Search for an order within `budget`."""
         first = self._settled(_Configuration(0, self.model.initial(), 0, 0, IMPOSSIBLE, None))
         stack = [first]
@@ -154,15 +154,15 @@ class Search:
         while stack:
             configuration = stack.pop()
             if configuration.point == len(self._points):
-                return Found(order=self._order(configuration.path))
+                return SearchResult(order=self._order(configuration.path))
             if self._is_known(configuration):
                 continue
             deepest = max(deepest, configuration.point)
             for following in self._following(configuration):
                 if not budget.take():
-                    return Found()
+                    return SearchResult()
                 stack.append(following)
-        return Found(blocked=self.operations[self._points[deepest].ending])
+        return SearchResult(blocked=self.operations[self._points[deepest].ending])
 
     def _is_known(self, configuration: _Configuration) -> bool:
         point, state, done, used, _, _ = configuration

@@ -10,15 +10,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from cache.database.base import Database
+from cache.database.config import AppConfig
+from cache.database.jobs.members import RemoveWorker
+from cache.database.jobs.operation import Operation
+from cache.database.jobs.queries import ReadRuns
+from cache.database.memory import InMemory, MemoryDatabase
 from cache.durable import App
-from cache.durable.config import AppConfig
-from cache.durable.data.members import Remove
-from cache.durable.data.operation import Operation
-from cache.durable.data.queries import ReadRuns
-from cache.durable.databases.base import Database
-from cache.durable.databases.memory import InMemory, MemoryDatabase
 from cache.errors import ConfigError
-from cache.runtime.background import Call, wait_for
+from cache.runtime.background import LoopCall, wait_for
 from cache.testing.sim.world import World
 
 T = TypeVar("T")
@@ -39,7 +39,7 @@ class _CrashingDatabase(MemoryDatabase):
             self.location.writes_left -= 1
             if self.location.writes_left == 0:
                 for worker in (await super().apply([ReadRuns([])], timeout))[0].workers:
-                    await super().apply([Remove(worker, self.crashes_max)], timeout)
+                    await super().apply([RemoveWorker(worker, self.crashes_max)], timeout)
         return await super().apply(operations, timeout)
 
 
@@ -92,7 +92,7 @@ class _Lockstep:
         threading.Thread(target=run, name="cache.task", daemon=True).start()
         self._loop_turn.acquire()
 
-    def wait_for(self, call: Call[T]) -> T:
+    def wait_for(self, call: LoopCall[T]) -> T:
         thread_turn = threading.Semaphore(0)
 
         def resume(_: object) -> None:

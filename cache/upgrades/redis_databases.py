@@ -13,8 +13,9 @@ from typing import Final, cast
 
 from msgspec.structs import replace
 
-from cache.cluster.calls.backend import ClusterBackend
+from cache.cluster.client.backend import ClusterBackend
 from cache.cluster.placement.service import Placement
+from cache.cluster.replication.gather import Gather, refusal_of
 from cache.cluster.replication.service import Replication
 from cache.errors import CacheError, ConfigError
 from cache.features.stores.operations import PENDING
@@ -34,7 +35,6 @@ from cache.store.eviction import Purge
 from cache.store.member_rows import MemberRows
 from cache.store.operation import Operation
 from cache.store.rows import Rows
-from cache.upgrades.gather import Gather, refusal_of
 
 logger = GuardedLogger(__name__)
 

@@ -41,7 +41,7 @@ class _Write(_Command, tag=20):
     is_last: bool
 
 
-class _Member(msgspec.Struct, array_like=True):
+class _ShardOwner(msgspec.Struct, array_like=True):
     session: int
     offer: bytes
     number: int = 0
@@ -55,7 +55,7 @@ class Application(msgspec.Struct, array_like=True):
 
     version: int = 0
     size_bytes: int = 0
-    members: dict[str, _Member] = {}
+    members: dict[str, _ShardOwner] = {}
     grants: dict[int, tuple[int, str]] = {}
     """The token and the owner of each shard."""
     records: dict[int, dict[bytes, bytes]] = {}
@@ -84,7 +84,7 @@ class Shards:
             match command:
                 case _Join(member=member):
                     self.state[command.name] = application
-                    application.members.setdefault(member, _Member(0, b"")).session = session
+                    application.members.setdefault(member, _ShardOwner(0, b"")).session = session
                 case _Evict():
                     _remove(application, command.member)
                 case _Claim():

@@ -25,8 +25,8 @@ from zlib import crc32
 import msgspec
 from xxhash import xxh3_64_digest
 
-from cache.cluster.discovery.siblings import host_label
-from cache.cluster.raft.messages import Kind, LogEntry
+from cache.cluster.config.siblings import host_label
+from cache.cluster.raft.messages import EntryKind, LogEntry
 from cache.cluster.raft.sessions import AppliedState
 from cache.errors import ConfigError, UnavailableError
 from cache.runtime.system.files import sync_file, sync_folder
@@ -42,7 +42,7 @@ _SEED: Final = 0x5EED
 _HEADS: Final = msgspec.msgpack.Decoder(tuple[int, str, float, float, int, bytes])
 """Version, boot, time, lead over the clock, index, and the mark of the previous file."""
 _BATCHES: Final = msgspec.msgpack.Decoder(
-    tuple[int, int, float, int, int, list[tuple[Kind, bytes, int, int, int]]]
+    tuple[int, int, float, int, int, list[tuple[EntryKind, bytes, int, int, int]]]
 )
 """Writer, number, time, the indexes that the writer knew as applied and as flushed, and the entries."""
 

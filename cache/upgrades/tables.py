@@ -43,7 +43,7 @@ class _Row(Struct, array_like=True):
     healing: list[object]
 
 
-class _Table(Struct, array_like=True):
+class _OldTable(Struct, array_like=True):
     id: int
     coordinator: MemberId
     seats: list[_Seat]
@@ -65,7 +65,7 @@ def read_table(folder: Path, *, effective: int) -> tuple[str, Table]:
     Raises:
         FileNotFoundError, MsgspecError: the folder has no such table.
     """
-    store, old = msgspec.msgpack.decode((folder / FILE).read_bytes(), type=tuple[str, _Table])
+    store, old = msgspec.msgpack.decode((folder / FILE).read_bytes(), type=tuple[str, _OldTable])
     voters = tuple(_voter(one) for one in old.seats if one.weight and one.absent_at is None)
     earlier = [_voter(one) for seats in old.doubts for one in seats] if effective != old.id else []
     return store, Table(

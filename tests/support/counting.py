@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.consistent.group import Group
-from cache.cluster.consistent.state.commands import (
+from cache.consistent.group import Group
+from cache.consistent.state.commands import (
     CountDown,
     CounterAdd,
     CounterGet,

@@ -18,14 +18,14 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 
-from cache.cluster.consistent import host_file, host_replica
-from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.consistent.host_group import HostGroup
+from cache.consistent import host_file, host_replica
+from cache.consistent.consistent import Consistent
+from cache.consistent.host_group import HostGroup
 from cache.errors import CacheError, RejectedError
 from cache.runtime.clock import SystemClock
 from cache.runtime.scope import Scope
 from cache.testing.history import Outcome, Recorder
-from tests.unit.cluster.consistent.groups import pause
+from tests.unit.consistent.groups import pause
 
 SESSION_TTL: Final = 1.0
 FILE_BYTES: Final = 10_000

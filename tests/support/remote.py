@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from cache.cluster import ClusterClient, RemoteMember
-from cache.cluster.client.member import CALL_TIMEOUT
+from cache.cluster.client.remote_member import CALL_TIMEOUT
 
 
 @asynccontextmanager

@@ -15,9 +15,9 @@ import pytest
 
 from cache.cluster import ConsistentConfig, ConsistentLog, Node
 from cache.cluster.config import RaftConfig
-from cache.cluster.consistent.state.commands import LogRead, decode_response, encode
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import GroupId
+from cache.consistent.state.commands import LogRead, decode_response, encode
 from cache.errors import IndeterminateError, NoQuorumError
 from cache.testing import MemberHandle, TestCluster
 from cache.testing.worlds.processes import ProcessesWorld

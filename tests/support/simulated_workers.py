@@ -1,6 +1,6 @@
 """Workers in the simulator, which has no files: a client that shares the memory of a member's store."""
 
-from cache.cluster.calls.copies import Copies
+from cache.cluster.client.copies import Copies
 
 
 def copies_of(member_store, bytes_max=1 << 24):

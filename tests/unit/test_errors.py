@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 import cache
 from cache import errors
-from cache.durable.values import Failure
+from cache.database.jobs.values import Failure
 from cache.errors import (
     CacheError,
     CodecError,
@@ -114,6 +114,6 @@ def test_the_docstring_shows_the_tree() -> None:
     "kind", [cache.Fatal, cache.TooLargeError, cache.UsageError, cache.KeyConflictError]
 )
 def test_a_failure_that_the_first_release_stored_keeps_its_class(kind: type[Exception]) -> None:
-    stored = replace(Failure.of(kind("no")), module="cache.durable.errors", bases=())
+    stored = replace(Failure.of(kind("no")), module="cache.database.jobs.errors", bases=())
 
     assert type(stored.rebuild()) is kind

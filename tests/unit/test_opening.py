@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 import cache
-from cache.cluster import ClusterConfig, PeersFile, Siblings, TlsConfig, urls
-from cache.cluster.calls.near_settings import NearCache
+from cache.cluster import ClusterConfig, PeersFile, Siblings, TlsConfig
+from cache.cluster.client.near_settings import NearCache
 from cache.errors import ConfigError
+from cache.openings import cluster_urls as urls
 from cache.urls import LOCAL_OPTIONS
 
 ROOT = Path(__file__).parents[2]

@@ -25,7 +25,7 @@ from cache import Loaded, cached
 from cache import open as open_cache
 from cache.cluster import ClusterConfig
 from cache.cluster.config import LimitsConfig
-from cache.cluster.consistent.state.commands import Look, Seats, StructureKind
+from cache.consistent.state.commands import PermitHolders, ReadHolders, StructureKind
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -36,7 +36,7 @@ from cache.errors import (
     SessionLostError,
     WrongLoopError,
 )
-from cache.features.loads.operations import Granted
+from cache.features.loads.operations import LoadGranted
 from cache.runtime.background import LoopThread, loop_thread, submit, wait_for
 from cache.sync import SyncCache
 from cache.sync.engines import SCAN_KEYS, iterate
@@ -194,7 +194,7 @@ def test_an_interruption_as_a_load_starts_frees_the_key(
 
     async def interrupted(operation: Any) -> object:
         result = await run(operation)
-        if isinstance(result, Granted):
+        if isinstance(result, LoadGranted):
             monkeypatch.undo()
             is_granted.set()
             signal.pthread_kill(main, signal.SIGINT)
@@ -636,8 +636,8 @@ def test_an_interrupted_wait_for_a_consistent_lock_does_not_keep_it(
             assert free.wait(PATIENCE)
 
     def interrupt() -> None:
-        look = Look(lock._access.name, StructureKind.LOCK)
-        wait_until(lambda: cluster._run(lock._access.query, look, Seats).waiting == 1)
+        look = ReadHolders(lock._access.name, StructureKind.LOCK)
+        wait_until(lambda: cluster._run(lock._access.query, look, PermitHolders).waiting == 1)
         signal.pthread_kill(main, signal.SIGINT)
 
     with ThreadPoolExecutor(2) as threads:
@@ -676,7 +676,7 @@ def test_a_consistent_lock_that_was_lost_is_told_at_the_end(cluster: SyncCache[A
         raise lost
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("cache.cluster.consistent.lock.ConsistentLock.release", release)
+        patch.setattr("cache.consistent.lock.ConsistentLock.release", release)
         with pytest.raises(SessionLostError), cluster.consistent_lock("a", wait=PATIENCE):
             pass
         with pytest.raises(ZeroDivisionError), cluster.consistent_lock("b", wait=PATIENCE):

@@ -25,33 +25,23 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 # -- the tables ----------------------------------------------------------------------------------
 
 UPWARD_IMPORTS: Final[Mapping[tuple[str, str], str]] = {
-    ("cache.backends.opening", "cache.cluster.node"): "`.node` loads its module on first use",
-    ("cache.backends.opening", "cache.cluster.parts.host"): "it names the type of its part",
-    ("cache.backends.opening", "cache.cluster.parts.worker"): "it names the type of its part",
-    ("cache.backends.host", "cache.cluster.node"): "it names the type of the node that makes it",
-    ("cache.backends.host", "cache.cluster.parts.host"): "a host makes its part on first use",
-    ("cache.cluster.hosting.worker", "cache.cluster.node"): "a worker names its node, too",
-    ("cache.cluster.hosting.worker", "cache.cluster.parts.worker"): "and makes its part",
-    ("cache.cluster.hosting.settings", "cache"): "a member states the version of its release",
+    ("cache.api", "cache.cluster.node"): "a cache names the type of its `node`",
+    ("cache.api", "cache.cluster.client.client"): "and of its `client`",
     ("cache.cluster.replication.owned", "cache.cluster.replication.feed"): "a link names its feed",
     ("cache.features.loads.uncommitted", "cache.features.loads.loader"): "it names a load's type",
     ("cache.store.rows", "cache.store.operation"): "rows name the type of the operation that runs",
-    ("cache.api", "cache.cluster.node"): "a cache names the type of its `node`",
-    ("cache.api", "cache.cluster.client.client"): "and of its `client`",
-    (
-        "cache.cluster.work_link",
-        "cache.durable.databases.raft.board",
-    ): "a member loads jobs on first use",
-    ("cache.cluster.work_link", "cache.durable.databases.raft.leader"): "so does a leader",
 }
-"""Imports that may close a circle, each with its reason."""
+"""Imports of types that may close a circle, each with its reason. None of them runs."""
+
+TWINS: Final = {"Backend", "Cache", "Operation", "Storage", "Store"}
+"""Names that several classes have: the operations of each database, and the backends of frameworks."""
 
 PURE: Final = (
     "cache.backends.redis.failures",
     "cache.backends.redis.layout",
     "cache.backends.redis.info",
     "cache.backends.redis.scripts",
-    "cache.cluster.calls.presence",
+    "cache.cluster.replication.presence",
     "cache.cluster.placement.assignment",
     "cache.cluster.placement.balance",
     "cache.cluster.placement.planning",
@@ -60,13 +50,13 @@ PURE: Final = (
     "cache.cluster.placement.lease_state",
     "cache.cluster.placement.survey",
     "cache.cluster.placement.voters",
-    "cache.cluster.discovery.listing",
+    "cache.cluster.membership.discovery.listing",
     "cache.cluster.replication.history",
     "cache.cluster.replication.quorums",
     "cache.values.codec",
-    "cache.durable.data",
+    "cache.database.jobs",
     "cache.durable.names",
-    "cache.durable.placement",
+    "cache.database.jobs.placement",
     "cache.durable.worker.peers",
     "cache.values.durations",
     "cache.features.entries.numbers",
@@ -80,8 +70,8 @@ PURE: Final = (
     "cache.values.keys",
     "cache.decorator.keys",
     "cache.decorator.policy",
-    "cache.cluster.consistent.machine",
-    "cache.cluster.consistent.state",
+    "cache.consistent.machine",
+    "cache.consistent.state",
     "cache.cluster.ids",
     "cache.cluster.membership.broadcasts",
     "cache.cluster.membership.lag",
@@ -101,13 +91,13 @@ PURE: Final = (
     "cache.cluster.monitoring.traffic",
     "cache.cluster.monitoring.words",
     "cache.cluster.placement.table",
-    "cache.cluster.admission.messages",
-    "cache.cluster.admission.requests",
+    "cache.cluster.membership.join_messages",
+    "cache.cluster.membership.join_requests",
     "cache.cluster.client.messages",
     "cache.cluster.membership.messages",
     "cache.cluster.replication.read_messages",
     "cache.cluster.replication.messages",
-    "cache.cluster.transport.messages",
+    "cache.cluster.net.greetings",
     "cache.cluster.raft.calls",
     "cache.cluster.raft.changes",
     "cache.cluster.raft.consensus",
@@ -123,14 +113,16 @@ PURE: Final = (
     "cache.cluster.raft.status",
     "cache.cluster.raft.voters",
     "cache.cluster.raft.founding",
-    "cache.cluster.calls.near_settings",
+    "cache.cluster.client.near_settings",
     "cache.values.remote_errors",
-    "cache.cluster.transport.handshake",
-    "cache.cluster.transport.throughput",
-    "cache.cluster.wire",
+    "cache.cluster.net.handshake",
+    "cache.cluster.net.throughput",
+    "cache.cluster.net.frames",
+    "cache.cluster.net.messages",
+    "cache.cluster.membership.packets",
     "cache.backends.local.eviction",
     "cache.backends.local.store",
-    "cache.cluster.storage.records",
+    "cache.cluster.raft.storage.records",
     "cache.runtime.outages",
     "cache.store.addresses",
     "cache.store.operation",
@@ -151,12 +143,12 @@ IMPURE_IMPORTS: Final = frozenset(
 
 TASK_MAKERS: Final[Mapping[str, str]] = {
     "cache.runtime.scope": "every other task is made by Scope.spawn",
-    "cache.cluster.parts.member": "its start and its close after a remote drain end its scope",
+    "cache.cluster.hosting.member_part": "its start and its close after a remote drain end its scope",
     "cache.cluster.client.endpoint": "one task closes the scope when its loop ends",
     "cache.runtime.background": "a call belongs to its waiting thread; the end of the loop ends them all",
     "cache.features.drivers": "`Tasks` owns the tasks of a backend, which has no single loop",
-    "cache.cluster.consistent.host_log": "one task closes the scope, because no member does",
-    "cache.durable.databases.postgres.watch": "a call outlives its cancelled caller; close() waits",
+    "cache.consistent.host_log": "one task closes the scope, because no member does",
+    "cache.database.postgres.watch": "a call outlives its cancelled caller; close() waits",
     "cache.runtime.shared_call": "the last caller to leave cancels the run",
     "cache.decorator.tasks": "a reload outlives the caller that got the stale value; close() ends all",
     "cache.testing.sim.world": "tasks of simulated processes are ended by the world",
@@ -165,18 +157,16 @@ TASK_MAKERS: Final[Mapping[str, str]] = {
 
 RECEIVE_THEIR_MAKER: Final[Mapping[str, str]] = {
     "cache.api": "a pipeline queues the calls of its cache",
-    "cache.backends.host": "the node is a view of its host",
-    "cache.cluster.node": "`setup` gets the node that has made a host or a worker",
-    "cache.cluster.private_member": "its backend starts it",
-    "cache.cluster.work_link": "the page on jobs is an app of that link",
-    "cache.cluster.hosting.worker": "the node is a view of its worker",
-    "cache.cluster.calls.member": "the counts of topics are fetched through their backend",
+    "cache.openings.private_member": "its backend starts it",
+    "cache.cluster.hosting.work_link": "the page on jobs is an app of that link",
+    "cache.cluster.client.member_backend": "the counts of topics are fetched through their backend",
     "cache.durable.app": "its bridge starts it for a blocking submit",
     "cache.durable.worker.runner": "an execution reports to its `Host`",
     "cache.features.loads.loader": "a waiter is the slow path of its load",
     "cache.store.member_rows": "records and logs are views of their shard",
     "cache.sync": "a mapping is a view of its cache",
-    "cache.cluster.discovery": "a presence receives the frozen settings that make it",
+    "cache.cluster.membership.discovery": "a presence receives the frozen settings that make it",
+    "cache.cluster.config.siblings": "so does that of siblings",
     "cache.testing": "simulated tasks, processes and proxied connections know their container",
 }
 """Modules that may pass `self` to a constructor, each with its reason."""
@@ -234,6 +224,7 @@ OF_ONE_SYSTEM: Final = frozenset(
 KNOW_THE_SYSTEM: Final[Mapping[str, str]] = {
     "cache.runtime.system": "that is its job",
     "cache.cluster.hosting": "Windows refuses a host's member",
+    "cache.daemon": "and its process",
     "cache.durable.ready": "Windows refuses the task that runs a command",
     "cache.testing.worlds.lan": "network namespaces are Linux's",
     "cache.upgrades.dumps": "that release had no siblings on Windows",
@@ -554,15 +545,19 @@ def test_tests_keep_the_rule(rule: Rule) -> None:
 LONG_FUNCTION: Final = "def f():\n    '''One\n    line.'''\n" + "    x = 1\n" * FUNCTION_LINES_MAX
 
 PLANTED: Final[tuple[tuple[Rule, str, str], ...]] = (
-    (constructors_do_not_receive_their_maker, "cache.cluster.services", "Sender(service=self)"),
+    (
+        constructors_do_not_receive_their_maker,
+        "cache.cluster.hosting.services",
+        "Sender(service=self)",
+    ),
     (docstrings_name_their_subject, "cache.errors", "x = 1\n'What is told.'"),
     (pure_modules_do_no_io, "cache.cluster.placement.quorum", "import time"),
     (pure_modules_do_no_io, "cache.cluster.placement.quorum", "from random import random"),
-    (pure_modules_do_no_io, "cache.cluster.wire.frames", "async def f(): pass"),
+    (pure_modules_do_no_io, "cache.cluster.net.frames", "async def f(): pass"),
     (pure_modules_do_no_io, "cache.cluster.membership.swim", "x = hash('a')"),
     (pure_modules_do_no_io, "cache.cluster.membership.swim", "x = [a for a in {1, 2}]"),
-    (tasks_are_owned, "cache.cluster.services", "asyncio.create_task(f())"),
-    (tasks_are_owned, "cache.cluster.services", "ensure_future(f())"),
+    (tasks_are_owned, "cache.cluster.hosting.services", "asyncio.create_task(f())"),
+    (tasks_are_owned, "cache.cluster.hosting.services", "ensure_future(f())"),
     (functions_are_short, "cache.errors", LONG_FUNCTION),
     (modules_hold_no_state, "cache.errors", "registry: dict[str, int] = {}"),
     (modules_hold_no_state, "cache.errors", "seen = set()"),
@@ -588,16 +583,15 @@ def test_a_planted_import_circle_is_reported() -> None:
         check_import_circles({name: Source(name, text) for name, text in texts.items()})
 
 
-def test_public_classes_of_the_cluster_have_unique_names() -> None:
+def test_no_two_classes_share_a_name() -> None:
     names = Counter(
         node.name
         for source in LIBRARY.values()
-        if _is_in(source.name, "cache.cluster") and not _is_in(source.name, "cache.cluster.storage")
         for node in source.tree.body
-        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
+        if isinstance(node, ast.ClassDef)
     )
 
-    assert [] == [name for name, count in names.items() if count > 1]
+    assert TWINS == {name for name, count in names.items() if count > 1}
 
 
 def test_the_member_constructs_no_service() -> None:
@@ -606,7 +600,7 @@ def test_the_member_constructs_no_service() -> None:
     handles = "Observer RemoteMember"
     made = {
         node.func.id
-        for node in LIBRARY["cache.cluster.parts.member"].nodes
+        for node in LIBRARY["cache.cluster.hosting.member_part"].nodes
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
         if node.func.id[0].isupper() and not node.func.id.endswith("Error")
     }

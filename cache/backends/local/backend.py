@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cache.backends.local.operations import OWN_WAYS
 from cache.backends.local.rows import TableRows, carried
-from cache.backends.local.store import Store
+from cache.backends.local.store import EntryTable
 from cache.errors import CacheError
 from cache.features.backend import InTurn
 from cache.features.drivers import Tasks, drive
@@ -59,7 +59,7 @@ class TableBackend(InTurn, Opening):
     timeout = 5.0
     monotonic = staticmethod(SystemClock.monotonic)
 
-    def __init__(self, store: Store[Any], clock: Clock) -> None:  # Any: the cache's values
+    def __init__(self, store: EntryTable[Any], clock: Clock) -> None:  # Any: the cache's values
         self.store = store
         self.rows = TableRows(store, lambda at: self.shared().send(Signal(at)))
         self.lock = threading.RLock()

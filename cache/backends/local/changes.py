@@ -18,7 +18,7 @@ from cache.features.events import LINGER_SECONDS, EntryEvents, EventKind
 from cache.features.streams import FETCH
 from cache.runtime.clock import SystemClock
 from cache.store.addresses import At
-from cache.store.records import PLACE, Message
+from cache.store.records import PLACE, LogMessage
 from cache.store.rows import CHANGES_MAX
 from cache.values.codec import encode_key
 from cache.values.keys import Key
@@ -69,16 +69,16 @@ class ChangeLog:
             self._waiters.discard(wake)
             wake()
 
-    def read(self, after: bytes) -> list[Message]:
+    def read(self, after: bytes) -> list[LogMessage]:
         """Return the next changes after a place."""
         segment, _, number = PLACE.unpack(after)
         dropped = self._count - len(self._changes)
         if segment != self._segment:
-            return [Message(self._place(dropped), b"", None)]
+            return [LogMessage(self._place(dropped), b"", None)]
         if number < dropped:
-            return [Message(self._place(dropped), b"", dropped - number)]
+            return [LogMessage(self._place(dropped), b"", dropped - number)]
         changes: Any = list(islice(self._changes, number - dropped, number - dropped + FETCH))
-        return [Message(self._place(at), one, 0) for at, one in enumerate(changes, number + 1)]
+        return [LogMessage(self._place(at), one, 0) for at, one in enumerate(changes, number + 1)]
 
     def _place(self, number: int) -> bytes:
         return PLACE.pack(self._segment, 0, number)
@@ -144,7 +144,7 @@ class LocalEvents(EntryEvents):
         with self._lock:
             self._log.unfollow()
 
-    async def _fetch(self, at: At, after: bytes) -> list[Message]:
+    async def _fetch(self, at: At, after: bytes) -> list[LogMessage]:
         with self._lock:
             self._refresh()
             return self._log.read(after)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from cache.backends.local.backend import TableBackend
 from cache.backends.local.eviction import USES_MAX, Entry
 from cache.backends.local.settings import TableSettings
-from cache.backends.local.store import EmptyStore, Held
+from cache.backends.local.store import EmptyStore, HeldCollection
 from cache.errors import CodecError
 from cache.features.backend import Backend
 from cache.features.entries.options import check_staleness
@@ -121,7 +121,13 @@ class TableHandle(Handle):
         from cache.backends.local.changes import ChangeLog, LocalEvents  # noqa: PLC0415
 
         def copy(value: object) -> object:
-            return None if type(value) is Held else self._copy(value) if self._copy else value
+            return (
+                None
+                if type(value) is HeldCollection
+                else self._copy(value)
+                if self._copy
+                else value
+            )
 
         with self.backend.lock:
             log = self._store.changes = self._store.changes or ChangeLog()
@@ -235,7 +241,7 @@ def _referring(
 
 def _plain_entry(lookup: Lookup, key: Key) -> Entry[Any] | None:
     entry = lookup(key)
-    return None if entry is None or type(entry[0]) is Held else entry
+    return None if entry is None or type(entry[0]) is HeldCollection else entry
 
 
 def _deep_copy(value: object) -> object:

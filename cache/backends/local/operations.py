@@ -11,15 +11,15 @@ from typing import Any, Final
 
 from cache.backends.local.rows import TableRows, carried
 from cache.backends.local.store import EmptyStore
-from cache.features.entries.operations import Forget, Remove
+from cache.features.entries.operations import DropEntry, Remove
 from cache.features.entries.wide import Clear, Invalidate, Scan, Size
 from cache.features.loads.operations import (
     BeginLoad,
     BeginOwnLoad,
     EndLoad,
-    Found,
-    Granted,
-    Reserve,
+    LoadFound,
+    LoadGranted,
+    ReserveLoad,
     RevokeLoads,
     Running,
     StoreReserved,
@@ -39,7 +39,7 @@ def _remove(rows: TableRows, remove: Remove, now: float) -> bytes | None:
     return remove.apply(rows, now)  # type: ignore[arg-type]  # It needs only `TableRows`.
 
 
-def _forget(rows: TableRows, forget: Forget, now: float) -> bool:
+def _forget(rows: TableRows, forget: DropEntry, now: float) -> bool:
     if forget.keeps_load:
         return rows.store.delete(decode_key(forget.at[1]), now) is not None
     return rows.remove(forget.at, now) is not None
@@ -48,12 +48,12 @@ def _forget(rows: TableRows, forget: Forget, now: float) -> bool:
 # -- loads -------------------------------------------------------------------------------------
 
 
-def _begin_load(rows: TableRows, begin: BeginLoad, now: float) -> Found | Granted | Running:
+def _begin_load(rows: TableRows, begin: BeginLoad, now: float) -> LoadFound | LoadGranted | Running:
     key = decode_key(begin.at[1])
     if key in rows.store.entries and (kept := rows.store.peek(key, now)) is not None:
         is_fresh = begin.min_ttl < math.inf and kept[1] - now >= begin.min_ttl
         if is_fresh and (value := carried(kept)) != begin.unreadable:
-            return Found(value)
+            return LoadFound(value)
     return rows.leases.begin(key, begin, now)
 
 
@@ -65,7 +65,7 @@ def _end_load(rows: TableRows, end: EndLoad, now: float) -> bool:
     return is_current
 
 
-def _reserve(rows: TableRows, reserve: Reserve, now: float) -> int:
+def _reserve(rows: TableRows, reserve: ReserveLoad, now: float) -> int:
     if isinstance(rows.store, EmptyStore):  # A transaction would reuse its result.
         return 0
     return rows.leases.reserve(decode_key(reserve.at[1]), reserve, now)
@@ -127,11 +127,11 @@ def _invalidate(rows: TableRows, invalidate: Invalidate, now: float) -> tuple[in
 # Any: the operation, whose class is the key.
 OWN_WAYS: Final[Mapping[type, Callable[[TableRows, Any, float], object]]] = {
     Remove: _remove,
-    Forget: _forget,
+    DropEntry: _forget,
     BeginLoad: _begin_load,
     BeginOwnLoad: _begin_load,
     EndLoad: _end_load,
-    Reserve: _reserve,
+    ReserveLoad: _reserve,
     StoreReserved: _store_reserved,
     RevokeLoads: _revoke_loads,
     Scan: _scan,

@@ -11,8 +11,8 @@ from apsw import Connection
 from msgspec.msgpack import encode
 
 from cache.backends.local.eviction import Entry as Kept
-from cache.backends.local.store import Held, Store
-from cache.features.loads.leases import Leases
+from cache.backends.local.store import EntryTable, HeldCollection
+from cache.features.loads.leases import LoadLeases
 from cache.store.addresses import At
 from cache.store.items import REMOVALS, Head, Item, Items, encode_head
 from cache.store.rows import Entry
@@ -22,12 +22,12 @@ from cache.store.terms import tag_term
 from cache.values.codec import Reference, decode_key, decode_value, refer
 from cache.values.keys import Key
 
-# Any: in this module, the cache's values, and `Held`.
+# Any: in this module, the cache's values, and `HeldCollection`.
 
 
 def carried(kept: Kept[Any]) -> bytes:
     """Return the value of an entry as operations carry it."""
-    return kept[0].head if type(kept[0]) is Held else refer(kept[0], kept[4])
+    return kept[0].head if type(kept[0]) is HeldCollection else refer(kept[0], kept[4])
 
 
 class TableRows:
@@ -38,9 +38,9 @@ class TableRows:
         signal: wakes those who wait for items at an address.
     """
 
-    def __init__(self, store: Store[Any], signal: Callable[[At], None]) -> None:
+    def __init__(self, store: EntryTable[Any], signal: Callable[[At], None]) -> None:
         self.store = store
-        self.leases = Leases()
+        self.leases = LoadLeases()
         self.ended: list[int] = []
         """The collections that have left the cache, in whichever way, and whose items are still there."""
         self._signal = signal
@@ -51,7 +51,7 @@ class TableRows:
         store, key = self.store, decode_key(at[1])
         if (kept := store.peek(key, now)) is None:
             return None
-        id_ = kept[0].id if type(kept[0]) is Held else 0
+        id_ = kept[0].id if type(kept[0]) is HeldCollection else 0
         terms = encode(list(map(tag_term, tags))) if (tags := store.tags(key)) else None
         return Entry(id_, at[1], carried(kept), kept[1], kept[1], store.version(key), terms)
 
@@ -113,7 +113,7 @@ class TableRows:
             self.remove(at, now)
             return None
         found = self.store.peek(key := decode_key(at[1]), now)
-        held = found[0] if found else Held(next(self._ids), self.ended.append)
+        held = found[0] if found else HeldCollection(next(self._ids), self.ended.append)
         with self._connection:
             self.items.write(held.id, items, removed)
             self.store.put(key, held, expires_at=expiry, now=now, value_bytes=head.bytes)

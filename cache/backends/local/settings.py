@@ -9,7 +9,7 @@ from random import Random
 from typing import Any, Literal
 
 from cache.backends.local.eviction import POLICIES, PolicyName
-from cache.backends.local.store import Store
+from cache.backends.local.store import EntryTable
 from cache.errors import ConfigError
 from cache.runtime.clock import Clock
 from cache.values.durations import Default, parse_ttl
@@ -75,7 +75,9 @@ class TableSettings:
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from error
 
-    def new_store(self, kind: type[Store[Any]] = Store) -> Store[Any]:  # Any: the cache's values
+    def new_store(
+        self, kind: type[EntryTable[Any]] = EntryTable
+    ) -> EntryTable[Any]:  # Any: the cache's values
         """Return an empty store with these limits."""
         return kind(
             POLICIES[self.policy](),

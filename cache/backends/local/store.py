@@ -39,7 +39,7 @@ STALE_MIN: Final = 1024
 """Number of outdated slots in the wheel up to which it is never rebuilt."""
 
 
-class Held:
+class HeldCollection:
     """The value of a key that holds a collection. Once nothing refers to it, `on_end` gets its id."""
 
     __slots__ = ("_on_end", "head", "id")
@@ -103,7 +103,7 @@ class Wheel:
         return tuple(self._buckets.get(second, ()))
 
 
-class Store(Generic[V]):
+class EntryTable(Generic[V]):
     """The entries of a cache, without a clock and without a loop."""
 
     def __init__(
@@ -386,7 +386,7 @@ class Store(Generic[V]):
         return iter(tuple(self.entries))
 
 
-class EmptyStore(Store[V]):
+class EmptyStore(EntryTable[V]):
     """The entries of `null://`, in which every key is always absent."""
 
     def put(self, *args: object, **kwargs: object) -> None:

@@ -19,21 +19,21 @@ from typing import Any, Final
 
 from cache.backends.redis.entries import TRANSLATIONS, Translated, without_tags
 from cache.backends.redis.info import ServerInfo, parse_info, total
-from cache.backends.redis.layout import REGISTER, VALUE_BYTES_MAX, Layout, name_of
+from cache.backends.redis.layout import REGISTER, VALUE_BYTES_MAX, KeyLayout, name_of
 from cache.backends.redis.loads import Loads
 from cache.backends.redis.owners import Table
 from cache.backends.redis.routing import Call
 from cache.backends.redis.scripts import DISCARD_LOADS, INVALIDATE, READ
 from cache.backends.redis.server import Command
-from cache.backends.redis.sessions import Session, Sessions
-from cache.backends.redis.target import Target
+from cache.backends.redis.sessions import RedisSession, Sessions
+from cache.backends.redis.target import RedisTarget
 from cache.errors import CacheError, ConfigError, RejectedError
 from cache.features.backend import Wide, lacking, run_each
 from cache.features.drivers import Tasks, sleep
 from cache.features.entries.operations import Removals, Remove
 from cache.features.entries.wide import Clear, Invalidate, Size
 from cache.features.limits import Hit
-from cache.features.loads.operations import BeginLoad, EndLoad, Reserve, RevokeLoads
+from cache.features.loads.operations import BeginLoad, EndLoad, ReserveLoad, RevokeLoads
 from cache.features.opening import Opening
 from cache.runtime.forks import watch
 from cache.store.addresses import At
@@ -71,12 +71,12 @@ class RedisBackend(Opening):
     monotonic = now = staticmethod(time.monotonic)
     wall = staticmethod(time.time)
 
-    def __init__(self, target: Target, prefix: str) -> None:
+    def __init__(self, target: RedisTarget, prefix: str) -> None:
         self.target = target
         self.timeout = target.operation_timeout
         self.tasks, self.tally = Tasks(), Tally()
         self.subscriptions: dict[bytes, tuple[bytes, str]] = {}
-        self._layout = Layout(prefix, is_spread=target.is_cluster)
+        self._layout = KeyLayout(prefix, is_spread=target.is_cluster)
         self._sessions = Sessions(target, self._layout)
         self._loads = Loads(self._layout, self._sessions)
         self._is_begun = self._closed = False
@@ -105,7 +105,7 @@ class RedisBackend(Opening):
     def reopen(self) -> None:
         self._closed = False
 
-    async def _begun(self) -> Session:
+    async def _begun(self) -> RedisSession:
         """Return the caller's session. The first call learns whether the servers evict."""
         self.require_open()
         session = self._sessions.here()
@@ -125,7 +125,7 @@ class RedisBackend(Opening):
         finally:
             await self._sessions.close()
 
-    async def _refresh_info(self, session: Session) -> None:
+    async def _refresh_info(self, session: RedisSession) -> None:
         """Fetch the statistics of the primaries. In a cluster, one that responds is enough."""
         buckets = _one_bucket_each(await session.router.fresh_owners())
         calls: list[Call] = [(each, ("INFO",)) for each in buckets]
@@ -195,7 +195,9 @@ class RedisBackend(Opening):
                 values[index] = value
         return [value and without_tags(value) for value in values]
 
-    async def _read(self, session: Session, places: Sequence[At], *, is_checked: bool) -> list[Any]:
+    async def _read(
+        self, session: RedisSession, places: Sequence[At], *, is_checked: bool
+    ) -> list[Any]:
         calls: list[Call] = []
         for some in (groups := _by_bucket(places)):
             names = [self._layout.names(at)[0] for at in some]
@@ -227,7 +229,7 @@ class RedisBackend(Opening):
             result = await self._loads.begin(await self._begun(), operation)
         elif isinstance(operation, EndLoad):
             result = await self._loads.end(await self._begun(), operation)
-        elif isinstance(operation, Reserve):
+        elif isinstance(operation, ReserveLoad):
             result = await self._loads.reserve(await self._begun(), operation)
         else:
             call, result_of = self._translated(operation)
@@ -261,7 +263,7 @@ class RedisBackend(Opening):
     async def run_parts(self, operations: Sequence[Wide]) -> list[tuple[Wide, Any]]:
         return [(one, await self._run_wide(await self._begun(), one)) for one in operations]
 
-    async def _run_wide(self, session: Session, operation: Operation[Any]) -> object:
+    async def _run_wide(self, session: RedisSession, operation: Operation[Any]) -> object:
         match operation:
             case Size():
                 self._entries = sum([len(page) async for page in self.pages("")])
@@ -305,7 +307,7 @@ class RedisBackend(Opening):
         done = await run_each(self, [Removals(some[0], list(map(Remove, some))) for some in groups])
         return sum(one is not None for some in done for one in some)
 
-    async def _revoke_loads(self, session: Session, prefix: bytes) -> None:
+    async def _revoke_loads(self, session: RedisSession, prefix: bytes) -> None:
         starts = name_of(b"s" + prefix), name_of(b"b" + prefix)
         calls: list[Call] = [
             (bucket, ("EVALSHA", DISCARD_LOADS.digest, 1, base + REGISTER, base, *starts))
@@ -313,7 +315,7 @@ class RedisBackend(Opening):
         ]
         await session.router.many(calls)
 
-    async def _invalidate(self, session: Session, gone: tuple[str, ...]) -> int:
+    async def _invalidate(self, session: RedisSession, gone: tuple[str, ...]) -> int:
         """The script is atomic in each bucket, so a concurrent load is either removed or not stored."""
         removed, buckets = 0, list(range(len(self._layout.bases)))
         while buckets and gone:

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 import redis
 import redis.asyncio
 
-from cache.backends.redis.target import Place, Target
+from cache.backends.redis.target import RedisTarget, ServerAddress
 from cache.runtime.asyncio_cleanup import time_limit
 
 T = TypeVar("T")
@@ -38,7 +38,9 @@ class Blocking:
 
     semaphore = threading.Semaphore
 
-    def pool(self, place: Place, target: Target, timeout: float | None, **arguments: Any) -> Pool:
+    def pool(
+        self, place: ServerAddress, target: RedisTarget, timeout: float | None, **arguments: Any
+    ) -> Pool:
         """Return an empty pool. `timeout` limits each wait of its sockets."""
         return _pool(redis, place, target, timeout, arguments)
 
@@ -84,7 +86,9 @@ class Async:
 
     semaphore = asyncio.Semaphore
 
-    def pool(self, place: Place, target: Target, timeout: float, **arguments: Any) -> Pool:
+    def pool(
+        self, place: ServerAddress, target: RedisTarget, timeout: float, **arguments: Any
+    ) -> Pool:
         if target.own_trust is not None:
             arguments |= {"connection_class": _OwnTrust, "context": target.own_trust}
         return _pool(redis.asyncio, place, target, None, arguments)
@@ -128,7 +132,11 @@ class _OwnTrust(redis.asyncio.SSLConnection):
 
 
 def _pool(
-    family: Any, place: Place, target: Target, timeout: float | None, arguments: dict[str, Any]
+    family: Any,
+    place: ServerAddress,
+    target: RedisTarget,
+    timeout: float | None,
+    arguments: dict[str, Any],
 ) -> Pool:
     own: dict[str, Any] = {"host": place.host, "port": place.port}
     if place.port is None:

@@ -11,15 +11,15 @@ from typing import Any, Final
 import msgpack
 
 from cache.backends.redis import scripts
-from cache.backends.redis.layout import Layout, milliseconds, seconds_left
+from cache.backends.redis.layout import KeyLayout, milliseconds, seconds_left
 from cache.backends.redis.routing import Call
 from cache.backends.redis.scripts import Script
 from cache.backends.redis.server import Reply, Word
 from cache.errors import CodecError, WrongTypeError
 from cache.features.backend import lacking
 from cache.features.entries.operations import (
+    DropEntry,
     Edits,
-    Forget,
     Get,
     Increment,
     Put,
@@ -36,7 +36,7 @@ from cache.values.keys import INT64_MAX, INT64_MIN
 Translated = tuple[Call, Callable[[Reply], Any]]  # Any: the operation's result
 
 
-def script_call(layout: Layout, at: At, script: Script, *arguments: Word) -> Call:
+def script_call(layout: KeyLayout, at: At, script: Script, *arguments: Word) -> Call:
     """Return the call of a script on a key and its lease."""
     return at[2], ("EVALSHA", script.digest, 2, *layout.names(at), *arguments)
 
@@ -54,13 +54,13 @@ def without_tags(stored: bytes) -> bytes:
         return stored
 
 
-def _on_all(layout: Layout, places: Sequence[At], script: Script, *arguments: Word) -> Call:
+def _on_all(layout: KeyLayout, places: Sequence[At], script: Script, *arguments: Word) -> Call:
     names = [name for at in places for name in layout.names(at)[:2]]
     bucket = places[0][2]
     return bucket, ("EVALSHA", script.digest, len(names), *names, layout.bases[bucket], *arguments)
 
 
-def _get(layout: Layout, get: Get) -> Translated:
+def _get(layout: KeyLayout, get: Get) -> Translated:
     def result(reply: Reply) -> tuple[Entry | None, float]:
         if reply is None:
             return None, 0.0
@@ -70,14 +70,14 @@ def _get(layout: Layout, get: Get) -> Translated:
     return script_call(layout, get.at, scripts.ENTRY), result
 
 
-def _put(layout: Layout, put: Put) -> Translated:
+def _put(layout: KeyLayout, put: Put) -> Translated:
     if put.ttl is not None and put.ttl <= 0:  # Its `expire_at` has passed.
         return script_call(layout, put.at, scripts.DELETE), bool
     words = milliseconds(put.ttl), *payload(put.value, put.tags)
     return script_call(layout, put.at, scripts.STORE, *words), bool
 
 
-def _put_all(layout: Layout, edits: Edits) -> Translated:
+def _put_all(layout: KeyLayout, edits: Edits) -> Translated:
     puts = [one for one in edits.operations if isinstance(one, Put)]
     words = (
         word for one in puts for word in (milliseconds(one.ttl), *payload(one.value, one.tags))
@@ -85,7 +85,7 @@ def _put_all(layout: Layout, edits: Edits) -> Translated:
     return _on_all(layout, edits.others(), scripts.STORE, *words), lambda _: [True] * len(puts)
 
 
-def _put_if(layout: Layout, put: PutIf) -> Translated:
+def _put_if(layout: KeyLayout, put: PutIf) -> Translated:
     if put.condition in ("version", "equal"):
         feature = "set(if_version=…)" if put.condition == "version" else "compare_and_set"
         raise lacking("Redis", feature)
@@ -104,28 +104,28 @@ def _put_if(layout: Layout, put: PutIf) -> Translated:
     return script_call(layout, put.at, scripts.STORE_IF, *words), result
 
 
-def _remove(layout: Layout, remove: Remove) -> Translated:
+def _remove(layout: KeyLayout, remove: Remove) -> Translated:
     if remove.returns_value:
         return script_call(layout, remove.at, scripts.POP), lambda held: held and without_tags(held)
     return script_call(layout, remove.at, scripts.DELETE), lambda was: b"" if was[0] else None
 
 
-def _remove_all(layout: Layout, removals: Removals) -> Translated:
+def _remove_all(layout: KeyLayout, removals: Removals) -> Translated:
     call = _on_all(layout, removals.others(), scripts.DELETE)
     return call, lambda each: [b"" if was else None for was in each]
 
 
-def _forget(layout: Layout, forget: Forget) -> Translated:
+def _forget(layout: KeyLayout, forget: DropEntry) -> Translated:
     if forget.keeps_load:
         return script_call(layout, forget.at, scripts.DROP), bool
     return script_call(layout, forget.at, scripts.DELETE), lambda was: bool(was[0])
 
 
-def _touch(layout: Layout, touch: Touch) -> Translated:
+def _touch(layout: KeyLayout, touch: Touch) -> Translated:
     return script_call(layout, touch.at, scripts.TOUCH, milliseconds(touch.ttl)), bool
 
 
-def _increment(layout: Layout, increment: Increment) -> Translated:
+def _increment(layout: KeyLayout, increment: Increment) -> Translated:
     delta, initial = increment.delta, increment.initial
     for name, number in (("delta", delta), ("initial", initial or 0)):
         if isinstance(number, float):
@@ -137,14 +137,16 @@ def _increment(layout: Layout, increment: Increment) -> Translated:
     return call, lambda total: None if total is None else int(total)
 
 
-TRANSLATIONS: Final[Mapping[type, Callable[[Layout, Any], Translated]]] = {  # Any: the key's class
+TRANSLATIONS: Final[
+    Mapping[type, Callable[[KeyLayout, Any], Translated]]
+] = {  # Any: the key's class
     Get: _get,
     Put: _put,
     Edits: _put_all,
     PutIf: _put_if,
     Remove: _remove,
     Removals: _remove_all,
-    Forget: _forget,
+    DropEntry: _forget,
     Touch: _touch,
     Increment: _increment,
 }

@@ -6,7 +6,7 @@ import math
 from collections.abc import AsyncIterator
 
 from cache.backends.redis.backend import RedisBackend
-from cache.backends.redis.layout import Values
+from cache.backends.redis.layout import RedisValues
 from cache.features.handle import Codec, Handle
 from cache.store.rows import Totals
 from cache.values.serializers import Serializer
@@ -22,7 +22,7 @@ class RedisHandle(Handle):
 
     def __init__(self, backend: RedisBackend, prefix: str, serializer: Serializer | None) -> None:
         super().__init__(backend, prefix, serializer=serializer, key_bytes_max=math.inf)
-        values = Values(serializer, prefix)
+        values = RedisValues(serializer, prefix)
         self.codec = Codec(values.encode, values.decode)
         # Only the async client takes a context of our own.
         self.runs_in_any_thread = backend.target.own_trust is None

@@ -103,7 +103,7 @@ def bucket_labels() -> tuple[bytes, ...]:
     return tuple(labels[bucket] for bucket in range(BUCKETS))
 
 
-class Layout:
+class KeyLayout:
     """Maps the keys of one cache to names on the server, and back.
 
     Args:
@@ -157,7 +157,7 @@ def _escaped(text: bytes) -> bytes:
     return text
 
 
-class Values:
+class RedisValues:
     """Encodes and decodes values like `ValueCodec`, but stores integers as digits."""
 
     def __init__(self, serializer: Serializer | None, context: str) -> None:

@@ -9,20 +9,20 @@ from functools import partial
 from typing import Final
 
 from cache.backends.redis.entries import payload, script_call, without_tags
-from cache.backends.redis.layout import Layout, milliseconds
+from cache.backends.redis.layout import KeyLayout, milliseconds
 from cache.backends.redis.scripts import BEGIN_LOAD, END_LOAD, RENEW_LOAD, RESERVE
 from cache.backends.redis.server import Command, Word
-from cache.backends.redis.sessions import Session, Sessions
+from cache.backends.redis.sessions import RedisSession, Sessions
 from cache.errors import CacheError
 from cache.features.drivers import Timer
 from cache.features.loads.operations import (
     LEASE,
     BeginLoad,
     EndLoad,
-    Found,
-    Granted,
-    Outcome,
-    Reserve,
+    LoadFound,
+    LoadGranted,
+    LoadOutcome,
+    ReserveLoad,
     Running,
     StoreReserved,
 )
@@ -40,13 +40,13 @@ def _token(number: int) -> str:
 class Loads:
     """Takes, renews and ends the leases of one cache."""
 
-    def __init__(self, layout: Layout, sessions: Sessions) -> None:
+    def __init__(self, layout: KeyLayout, sessions: Sessions) -> None:
         self._layout, self._sessions = layout, sessions
         self._renewals: dict[int, Timer] = {}
 
     async def begin(
-        self, session: Session, begin: BeginLoad
-    ) -> Found | Granted | Running | Outcome:
+        self, session: RedisSession, begin: BeginLoad
+    ) -> LoadFound | LoadGranted | Running | LoadOutcome:
         """Run a `BeginLoad`."""
         at, attempt = begin.at, begin.attempt
         least: Word = "inf" if begin.min_ttl == math.inf else int(begin.min_ttl * 1000)
@@ -59,16 +59,18 @@ class Loads:
         turn, text, *left = await session.router.one(*call)
         if turn == b"Y":
             self._plan_renewal(session, at, attempt, text, RENEW_SECONDS)
-            return Granted(int(text, 16))
+            return LoadGranted(int(text, 16))
         session.leases.pop(attempt, None)
         if turn == b"B":
             is_here = self._sessions.is_held_here(holder := int(text, 16))
             return Running(holder, is_here, left[0] / 1000)
         if turn == b"E":
-            return Outcome(None, text)
-        return Found(without_tags(text)) if turn == b"V" else Outcome(without_tags(text), None)
+            return LoadOutcome(None, text)
+        return (
+            LoadFound(without_tags(text)) if turn == b"V" else LoadOutcome(without_tags(text), None)
+        )
 
-    async def end(self, session: Session, end: EndLoad) -> bool:
+    async def end(self, session: RedisSession, end: EndLoad) -> bool:
         """Run an `EndLoad` or a `StoreReserved`."""
         self._stop_renewing(end.attempt)
         outcome = "E" if end.error else "N" if end.value is None else "S" if end.stores else "P"
@@ -79,8 +81,8 @@ class Loads:
         session.leases.pop(end.attempt, None)
         return bool(state == 1 or (state == -1 and not end.tags and type(end) is not StoreReserved))
 
-    async def reserve(self, session: Session, reserve: Reserve) -> int:
-        """Run a `Reserve`."""
+    async def reserve(self, session: RedisSession, reserve: ReserveLoad) -> int:
+        """Run a `ReserveLoad`."""
         words: Command = _token(reserve.right), LEASE_MS, *reserve.tags
         call = script_call(self._layout, reserve.at, RESERVE, *words)
         return int(await session.router.one(*call), 16)
@@ -93,7 +95,7 @@ class Loads:
         ):
             session.release_soon(release)
 
-    async def _release(self, session: Session, at: At, attempt: int) -> None:
+    async def _release(self, session: RedisSession, at: At, attempt: int) -> None:
         """End a lease, so that a waiter loads. If that fails, the lease expires."""
         try:
             with suppress(CacheError):
@@ -106,7 +108,7 @@ class Loads:
             timer.cancel()
 
     def _plan_renewal(
-        self, session: Session, at: At, attempt: int, right: bytes, seconds: float
+        self, session: RedisSession, at: At, attempt: int, right: bytes, seconds: float
     ) -> None:
         async def renew() -> None:
             next_at, is_held = time.monotonic() + RENEW_SECONDS, attempt in session.leases

@@ -14,14 +14,14 @@ from typing import Final
 
 from cache.backends.redis.clients import Client
 from cache.backends.redis.failures import failure_of
-from cache.backends.redis.server import Command, Reply, Server
-from cache.backends.redis.target import Place, Target
+from cache.backends.redis.server import Command, RedisServer, Reply
+from cache.backends.redis.target import RedisTarget, ServerAddress
 from cache.errors import CacheError, ConfigError, RemoteProtocolError, UnavailableError
 from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
 
-Table = tuple[Place | None, ...]
+Table = tuple[ServerAddress | None, ...]
 """The owner of each bucket, or None if no server has its slot."""
 
 SILENT_INFORMANTS_MAX: Final = 4
@@ -39,7 +39,7 @@ class Owners:
         slots: the hash slot of each bucket.
     """
 
-    def __init__(self, client: Client, target: Target, slots: Sequence[int]) -> None:
+    def __init__(self, client: Client, target: RedisTarget, slots: Sequence[int]) -> None:
         self._client = client
         self._target = target
         self._slots = slots
@@ -47,23 +47,23 @@ class Owners:
         self.table: Table | None = target.places if is_fixed else None
         """Each response of an informant replaces this object."""
         self._informants = [] if is_fixed else list(target.places)
-        self._servers: dict[tuple[Place, bool], Server] = {}
+        self._servers: dict[tuple[ServerAddress, bool], RedisServer] = {}
         self._asking = client.semaphore(1)
         self._check_at = math.inf
         self.is_closed = False
 
-    def server(self, place: Place, *, is_informant: bool = False) -> Server:
+    def server(self, place: ServerAddress, *, is_informant: bool = False) -> RedisServer:
         """Return the connections to an address."""
         if (server := self._servers.get((place, is_informant))) is None:
             target, login = self._target, self._target.login
             if is_informant and not target.is_cluster:
                 login = target.sentinel_login
             timeout = target.operation_timeout / (SILENT_INFORMANTS_MAX if is_informant else 1)
-            server = Server(self._client, place, target, login, timeout)
+            server = RedisServer(self._client, place, target, login, timeout)
             server = self._servers.setdefault((place, is_informant), server)
         return server
 
-    def doubt(self, place: Place) -> None:
+    def doubt(self, place: ServerAddress) -> None:
         """Have the next call check the owners, because a call to `place` has failed or was given up."""
         self._ask_last(place)
         self._check_at = 0.0
@@ -72,12 +72,12 @@ class Owners:
         """Begin with the owners and informants that another client knows."""
         self.table, self._informants = other.table, other._informants
 
-    def rank(self, place: Place | None) -> int:
+    def rank(self, place: ServerAddress | None) -> int:
         """Return a number that is highest for the server of a cluster that has failed last."""
         informants = self._informants
         return informants.index(place) if place in informants else 0
 
-    def _ask_last(self, place: Place) -> None:
+    def _ask_last(self, place: ServerAddress) -> None:
         self._informants = sorted(self._informants, key=lambda each: each == place)
 
     async def current(self, deadline: float, *, newer_than: Table | None = None) -> Table:
@@ -100,7 +100,7 @@ class Owners:
             raise UnavailableError(f"{self._target}: no primary was named in time; nothing sent")
         return self.table
 
-    async def _ask(self, informants: Sequence[Place], deadline: float) -> None:
+    async def _ask(self, informants: Sequence[ServerAddress], deadline: float) -> None:
         target, failures = self._target, []
         question: Command = ("CLUSTER", "SLOTS")
         if target.service is not None:
@@ -126,7 +126,7 @@ class Owners:
             raise UnavailableError(f"no server names a primary: {first}") from first
         return None
 
-    def _parse(self, reply: Reply, sender: Place) -> Table:
+    def _parse(self, reply: Reply, sender: ServerAddress) -> Table:
         if isinstance(reply, Exception):
             raise failure_of(reply, str(sender))
         if reply is None:
@@ -148,7 +148,7 @@ class Owners:
             )
         raise RemoteProtocolError(f"{sender} sent a malformed list of primaries")
 
-    async def _adopt(self, table: Table, informant: Place) -> None:
+    async def _adopt(self, table: Table, informant: ServerAddress) -> None:
         owners = [place for place in dict.fromkeys(table) if place is not None]
         if self.table not in (None, table):
             logger.info("redis.primaries_changed primaries=%s", ",".join(map(str, owners)))
@@ -165,7 +165,7 @@ class Owners:
         self._informants = [place for place in order if place in known]
         await self._close_all_but(kept)
 
-    async def _close_all_but(self, kept: set[tuple[Place, bool]]) -> None:
+    async def _close_all_but(self, kept: set[tuple[ServerAddress, bool]]) -> None:
         for key in self._servers.copy().keys() - kept:
             if (server := self._servers.pop(key, None)) is not None:
                 await server.close()
@@ -176,8 +176,8 @@ class Owners:
         await self._close_all_but(set())
 
 
-def place_of(host: str, port: int, sender: Place) -> Place:
+def place_of(host: str, port: int, sender: ServerAddress) -> ServerAddress:
     """Return an address that `sender` has named. Raises `ValueError` for a bad port."""
     if port not in range(2**16):
         raise ValueError("the port is out of range")
-    return Place(sender.host if host in ("", "?") else host, port)
+    return ServerAddress(sender.host if host in ("", "?") else host, port)

@@ -16,11 +16,11 @@ from typing import Final
 
 from cache.backends.redis.clients import Async, Blocking, Client
 from cache.backends.redis.failures import REDIRECTIONS, TRANSIENT, failure_of, kind_of
-from cache.backends.redis.layout import Layout
+from cache.backends.redis.layout import KeyLayout
 from cache.backends.redis.owners import Owners, Table, place_of
 from cache.backends.redis.scripts import TEXTS
 from cache.backends.redis.server import Command, Reply
-from cache.backends.redis.target import Place, Target
+from cache.backends.redis.target import RedisTarget, ServerAddress
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -47,14 +47,14 @@ PROBE_MIN: Final = 1.0
 
 
 @dataclass(slots=True)
-class _Request:
+class _Routed:
     bucket: int
     command: Command
     is_read: bool
     outcome: Reply = None
     is_open: bool = True
     """Whether it is sent in the next round."""
-    redirection: Place | None = None
+    redirection: ServerAddress | None = None
     is_asking: bool = False
     needs_owners: bool = False
     """Whether the owners are checked before the next round."""
@@ -62,10 +62,12 @@ class _Request:
     """Whether it has found no primary once. The second time is final, so that an outage fails fast."""
 
 
-class Router:
+class RedisRouter:
     """Routes the commands of one cache, for one client. All routers of a cache share its breaker."""
 
-    def __init__(self, client: Client, target: Target, layout: Layout, breaker: Breaker) -> None:
+    def __init__(
+        self, client: Client, target: RedisTarget, layout: KeyLayout, breaker: Breaker
+    ) -> None:
         self._client = client
         self._target = target
         self._layout = layout
@@ -106,7 +108,7 @@ class Router:
     async def outcomes(self, calls: Sequence[Call], *, is_read: bool = False) -> list[Reply]:
         """Send commands and return a response or a `CacheError` for each."""
         began_at = time.monotonic()
-        pending = requests = [_Request(bucket, command, is_read) for bucket, command in calls]
+        pending = requests = [_Routed(bucket, command, is_read) for bucket, command in calls]
         if self._breaker.parts:
             for request in requests:
                 request.outcome = await self._breaker.refusal(self._part_of(request.bucket))
@@ -118,7 +120,7 @@ class Router:
                 self._suspect(request.bucket, request.outcome)
         return [request.outcome for request in requests]
 
-    async def _finish(self, pending: list[_Request], deadline: float) -> None:
+    async def _finish(self, pending: list[_Routed], deadline: float) -> None:
         """Give each request its outcome."""
         try:
             table, rounds = await self.owners.current(deadline), 0
@@ -127,7 +129,7 @@ class Router:
                 request.outcome = error
             return
         while True:
-            grouped: dict[Place | None, list[_Request]] = {}
+            grouped: dict[ServerAddress | None, list[_Routed]] = {}
             for request in pending:
                 grouped.setdefault(request.redirection or table[request.bucket], []).append(request)
             # A blocking caller visits one server after another, and a silent one would take all the time.
@@ -179,9 +181,9 @@ class Router:
     async def _probe_with(self, client: Client, part: str, bucket: int) -> CacheError | None:
         seconds = self._target.operation_timeout
         target = replace(self._target, operation_timeout=min(seconds, max(seconds / 4, PROBE_MIN)))
-        router = Router(client, target, self._layout, self._breaker)
+        router = RedisRouter(client, target, self._layout, self._breaker)
         router.owners.learn_from(self.owners)
-        request = _Request(bucket, ("GET", self._layout.bases[bucket]), is_read=True)
+        request = _Routed(bucket, ("GET", self._layout.bases[bucket]), is_read=True)
         if place := self.owners.table and self.owners.table[bucket]:
             router.owners.doubt(place)
         try:
@@ -194,7 +196,9 @@ class Router:
             self.owners.doubt(place)
         return None
 
-    async def _send(self, place: Place | None, requests: list[_Request], deadline: float) -> None:
+    async def _send(
+        self, place: ServerAddress | None, requests: list[_Routed], deadline: float
+    ) -> None:
         if self.owners.is_closed:
             for request in requests:
                 request.outcome, request.is_open = ClosedError("the cache was closed"), False
@@ -223,7 +227,7 @@ class Router:
                 request.outcome = failure_of(reply, str(place))
                 request.is_open = self._prepare_repetition(request, reply, place)
 
-    def _prepare_repetition(self, request: _Request, error: Exception, place: Place) -> bool:
+    def _prepare_repetition(self, request: _Routed, error: Exception, place: ServerAddress) -> bool:
         """Return whether a failed request may be sent again, and change it for that."""
         kind = "" if isinstance(error, CacheError) else kind_of(error)
         if kind == "NOSCRIPT" and request.command[0] == "EVALSHA":

@@ -1,4 +1,4 @@
-"""`Server` sends commands over a pool of redis-py's connections, and knows whether they were sent.
+"""`RedisServer` sends commands over a pool of redis-py's connections, and knows whether they were sent.
 
 It uses the pool and not the `Redis` class on top of it, whose errors do not show that. An error while the
 pool supplies a connection means "not applied". A later one means "maybe".
@@ -16,7 +16,7 @@ from redis.exceptions import TimeoutError as SocketTimeoutError
 from cache.backends.redis.clients import Async, Client, Connection
 from cache.backends.redis.failures import failure_of, is_refusal, kind_of
 from cache.backends.redis.sharing import SharedTrips
-from cache.backends.redis.target import Place, Target
+from cache.backends.redis.target import RedisTarget, ServerAddress
 from cache.errors import (
     CacheError,
     ConnectionLostError,
@@ -30,19 +30,24 @@ Command = tuple[Word, ...]
 Reply = Any  # Any: RESP has texts, numbers, lists, nothing, and errors as values
 
 
-class Server:
+class RedisServer:
     """One server and the connections to it. A round trip has a connection to itself.
 
     Args:
         client: makes the pool, and waits for it.
         place: the server's address.
         target: the limits and the TLS settings.
-        login: see `Target.login`.
+        login: see `RedisTarget.login`.
         timeout: the most seconds that a call may have.
     """
 
     def __init__(
-        self, client: Client, place: Place, target: Target, login: Mapping[str, Any], timeout: float
+        self,
+        client: Client,
+        place: ServerAddress,
+        target: RedisTarget,
+        login: Mapping[str, Any],
+        timeout: float,
     ) -> None:
         self.place = place
         self._client = client

@@ -1,4 +1,4 @@
-"""A `Session` has the connections and loads of one event loop, or those of all blocking callers."""
+"""A `RedisSession` has the connections and loads of one event loop, or those of all blocking callers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from cache.backends.redis.clients import Async, Blocking
-from cache.backends.redis.layout import Layout
-from cache.backends.redis.routing import Router
-from cache.backends.redis.target import Target
+from cache.backends.redis.layout import KeyLayout
+from cache.backends.redis.routing import RedisRouter
+from cache.backends.redis.target import RedisTarget
 from cache.features.breaker import Breaker, in_thread
 from cache.features.drivers import Tasks, driving_loop
 from cache.runtime.asyncio_cleanup import cancel_and_wait
@@ -26,12 +26,14 @@ Loop = asyncio.AbstractEventLoop | None
 Release = Callable[[], Coroutine[Any, Any, None]]
 
 
-class Session:
+class RedisSession:
     """The connections of a cache on `loop`, and the leases of its loads. None stands for blocking callers."""
 
-    def __init__(self, loop: Loop, target: Target, layout: Layout, breaker: Breaker) -> None:
+    def __init__(
+        self, loop: Loop, target: RedisTarget, layout: KeyLayout, breaker: Breaker
+    ) -> None:
         self.loop = loop
-        self.router = Router(Blocking() if loop is None else Async(), target, layout, breaker)
+        self.router = RedisRouter(Blocking() if loop is None else Async(), target, layout, breaker)
         self.tasks = Tasks()
         """Renews the leases."""
         self.leases: dict[int, Release] = {}
@@ -71,11 +73,11 @@ _all: Final[WeakKeyDictionary[Sessions, None]] = WeakKeyDictionary()
 class Sessions:
     """The sessions of one cache. Each begins with its first call, and a loop's ends with that loop."""
 
-    def __init__(self, target: Target, layout: Layout) -> None:
+    def __init__(self, target: RedisTarget, layout: KeyLayout) -> None:
         self._target = target
         self._layout = layout
         self._breaker = self._new_breaker()
-        self._open: dict[Loop, tuple[Session, AsyncGenerator[None, None] | None]] = {}
+        self._open: dict[Loop, tuple[RedisSession, AsyncGenerator[None, None] | None]] = {}
         self._inherited: list[object] = []
         watch(self, Sessions._in_child)
         _all[self] = None
@@ -88,7 +90,7 @@ class Sessions:
     def _new_breaker(self) -> Breaker:
         return Breaker(self._target.operation_timeout, time.monotonic, in_thread)
 
-    def here(self) -> Session:
+    def here(self) -> RedisSession:
         """Return the caller's session."""
         loop = driving_loop()
         if (found := self._open.get(loop)) is not None:
@@ -96,14 +98,14 @@ class Sessions:
         for other in self._open.copy():
             if other is not None and other.is_closed():
                 self._open.pop(other, None)
-        session, life = Session(loop, self._target, self._layout, self._breaker), None
+        session, life = RedisSession(loop, self._target, self._layout, self._breaker), None
         if loop is not None:
             life = _life(session)
             with suppress(StopIteration):
                 life.asend(None).send(None)
         return self._open.setdefault(loop, (session, life))[0]
 
-    def holding(self, attempt: int) -> Session | None:
+    def holding(self, attempt: int) -> RedisSession | None:
         """Return the session in which an attempt may hold a lease, if it is one of this process."""
         sessions = (session for session, _ in self._open.copy().values())
         return next((one for one in sessions if attempt in one.leases), None)
@@ -126,7 +128,7 @@ class Sessions:
                 await life.aclose()
 
 
-async def _life(session: Session) -> AsyncGenerator[None, None]:
+async def _life(session: RedisSession) -> AsyncGenerator[None, None]:
     """Close a session in the end.
 
     A loop closes a generator that has lost its last reference, and `asyncio.run` closes all after its tasks.

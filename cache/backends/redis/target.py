@@ -1,4 +1,4 @@
-"""`Target`: where the servers of a cache are, and how to connect to them. `urls.py` builds it."""
+"""`RedisTarget`: where the servers of a cache are, and how to connect to them. `urls.py` builds it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from cache.errors import ConfigError
 
 
-class Place(NamedTuple):
+class ServerAddress(NamedTuple):
     """The address of a server."""
 
     host: str
@@ -24,14 +24,14 @@ class Place(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Target:
+class RedisTarget:
     """Server addresses and connection settings.
 
     Raises:
         ConfigError: a field has an invalid value.
     """
 
-    places: tuple[Place, ...]
+    places: tuple[ServerAddress, ...]
     """One server, some servers of a cluster, or the sentinels."""
     is_cluster: bool = False
     service: str | None = None

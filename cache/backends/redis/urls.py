@@ -11,7 +11,7 @@ from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from cache.api import Cache
-from cache.backends.redis.target import Place, Target
+from cache.backends.redis.target import RedisTarget, ServerAddress
 from cache.errors import ConfigError
 from cache.features.views import View
 from cache.values.durations import DEFAULT
@@ -107,7 +107,7 @@ def open_redis(parts: SplitResult, given: Mapping[str, Any]) -> Cache[Any]:
                 )
     login = {"db": _database(parts, path, values), **_login(parts.scheme, values)}
     tls = _tls(values) if uses_tls else {}
-    target = Target(places=places, is_cluster=kind == "cluster", login=login, **tls, **values)
+    target = RedisTarget(places=places, is_cluster=kind == "cluster", login=login, **tls, **values)
     prefix = of_cache.get("prefix", "cache")
     backend = RedisBackend(target, prefix)
     handle = RedisHandle(backend, prefix, of_cache.get("serializer"))
@@ -124,7 +124,7 @@ def _require_extra(scheme: str) -> None:
         raise ConfigError(f"{scheme}:// needs redis-py 6.4, not {redis.__version__}: {remedy}")
 
 
-def _places(parts: SplitResult, default_port: int) -> tuple[Place, ...]:
+def _places(parts: SplitResult, default_port: int) -> tuple[ServerAddress, ...]:
     places = []
     for text in parts.netloc.split(","):
         one = urlsplit(f"//{text}")
@@ -134,14 +134,14 @@ def _places(parts: SplitResult, default_port: int) -> tuple[Place, ...]:
             one.hostname.encode("idna")
         except UnicodeError:
             raise ConfigError(f"{parts.scheme}://{text}: not a valid host name") from None
-        places.append(Place(one.hostname, default_port if one.port is None else one.port))
+        places.append(ServerAddress(one.hostname, default_port if one.port is None else one.port))
     return tuple(places)
 
 
-def _socket(parts: SplitResult) -> tuple[Place, ...]:
+def _socket(parts: SplitResult) -> tuple[ServerAddress, ...]:
     if parts.netloc or len(parts.path) < 2:
         raise ConfigError(f"{parts.scheme}://: write {parts.scheme}:///path/to/redis.sock?db=0")
-    return (Place(unquote(parts.path), None),)
+    return (ServerAddress(unquote(parts.path), None),)
 
 
 def _database(parts: SplitResult, path: str, values: Values) -> int:
@@ -178,7 +178,7 @@ def _login(scheme: str, values: Values, of: str = "") -> Values:
 
 
 def _tls(values: Values) -> Values:
-    """Return the TLS fields of `Target`, after checking that the files can be read."""
+    """Return the TLS fields of `RedisTarget`, after checking that the files can be read."""
     ca, certificate, key = (
         values.pop(f"tls.{name}", None) for name in ("ca", "certificate", "key")
     )

@@ -1,425 +1,594 @@
-"""`ClientBackend`: the `ClusterBackend` of a process that is no member.
+"""`ClusterBackend`: sends each operation to the owner of its key, and repeats it until it has an outcome.
 
-It connects at its first call, and works from any thread, any event loop and forked children. A blocking
-caller uses a blocking socket, so the process needs no loop and no thread.
+Members and clients, blocking and async callers all run this code. They differ in their `Connections`, and
+in how
+they learn the `Routes`. All attempts of a write carry one number, so it takes effect once.
 """
 
 from __future__ import annotations
 
-import asyncio
-import math
-import os
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from typing import Final, TypeVar
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from contextvars import Context
+from functools import partial
+from random import Random
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from cache.cluster.calls.backend import ClusterBackend
-from cache.cluster.calls.lines import Lines
-from cache.cluster.calls.messages import FetchRoutes, Routes
-from cache.cluster.client.blocking import SocketLines
-from cache.cluster.client.endpoint import Endpoint
-from cache.cluster.client.host_reads import HostReads
+from cache.cluster.client.connections import Connections, Outcome, outcomes_of
+from cache.cluster.client.copies import Copies
+from cache.cluster.client.near_copies import NearCaches
+from cache.cluster.client.outages import CLUSTER, PROMPT, part_of_owner, probe_of
+from cache.cluster.client.router import ITEM_BYTES, Router
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.finder import Finder
-from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
-from cache.cluster.system import system_environment
-from cache.cluster.transport.names import is_name
-from cache.cluster.transport.tls import client_context
-from cache.cluster.wire.messages import Done
-from cache.cluster.wire.registry import Reply, Request
+from cache.cluster.net.messages import WireError, encode_message
+from cache.cluster.replication.call_messages import (
+    AGAIN,
+    MOVED,
+    SLOW,
+    Attempt,
+    Lent,
+    Marks,
+    Read,
+    Routes,
+    RunOperations,
+    WatchMarks,
+    message_bytes,
+)
+from cache.cluster.replication.operations import decode_result
 from cache.errors import (
     CacheError,
     ClosedError,
-    ConfigError,
-    JoinRefusedError,
+    CodecError,
+    IndeterminateError,
     NoQuorumError,
+    NotOwnerError,
+    OperationTimeoutError,
+    OverloadedError,
+    RejectedError,
+    ResultLostError,
     UnavailableError,
-    WrongLoopError,
 )
-from cache.features.breaker import Work, in_thread
-from cache.features.drivers import drive, driving_loop, is_blocking
-from cache.runtime.forks import watch
-from cache.runtime.metrics import Metrics
-from cache.runtime.threads import running_loop
-from cache.store.addresses import At
-from cache.store.folder import Place
+from cache.features.backend import Wide
+from cache.features.breaker import Breaker, Work
+from cache.features.drivers import Tasks, sleep
+from cache.features.lockstep import hand_over, is_gathering
+from cache.runtime.clock import Clock
+from cache.store.addresses import (
+    SLOT_SHIFT,
+    At,
+    locate_in_cluster,
+    parts_in_cluster,
+)
+from cache.store.counts import Tally
 from cache.store.operation import Operation
-from cache.store.policies import MapPolicy, Policies, Rules
+from cache.store.policies import Rules
 from cache.store.rows import Totals
-from cache.store.settings import Statement
+from cache.values.codec import encode_key
 from cache.values.entries import UNKNOWN
 from cache.values.keys import Key
 
 R = TypeVar("R")
 
-ASK_TIMEOUT: Final = 1.0
-"""Seconds that one member has to send its routes, before the next is asked."""
+PAUSE_MIN: Final = 0.001
+PAUSE_MAX: Final = 0.05
+"""The bounds of the pause before another attempt. It grows with the time that the call has taken."""
 
-DISCOVERY_INTERVAL: Final = 1.0
+PAUSE_SHARE: Final = 0.0001
+"""Seconds that a pause grows for each other call that pauses, so that their attempts leave the loop free."""
+
+MARKS_MAX: Final = 4096
+WATCH_SECONDS_MAX: Final = 5.0
+
+_WAITING: Final = object()
+_SETTLED: Final = frozenset({bytes, Lent, type(None), type(UNKNOWN)})
 
 
-class ClientBackend(ClusterBackend):
-    """Reaches a cluster through `config.peers` and `config.discovery`.
+class _Call:
+    """One operation on its way."""
 
-    Args:
-        config: the settings of the connections.
-        place: for a worker: the store of its host, from which it reads the keys that the host owns.
-        statement: the settings that a worker states there.
-        on_unreachable: called with an address at which nobody listens. It may start a member.
-        on_first_run: awaited before the first call of each process.
-        environment: the source of time, randomness and network; the real ones by default.
-    """
+    __slots__ = ("body", "doubt_since", "error", "number", "operation", "outcome")
 
-    def __init__(
-        self,
-        config: ClusterConfig,
-        *,
-        place: Place | None = None,
-        statement: Statement | None = None,
-        on_unreachable: Callable[[Address], None] | None = None,
-        on_first_run: Callable[[], Awaitable[None]] | None = None,
-        environment: Environment | None = None,
-    ) -> None:
-        self.metrics = Metrics()
-        self._environment = environment or system_environment(tls=config.tls, metrics=self.metrics)
-        self._on_unreachable = on_unreachable or (lambda _: None)
-        self._on_first_run = on_first_run
-        self._is_simulated = self._environment.pid() is None
-        self._inherited: list[object] = []
-        self._tls = None if config.tls is None else client_context(config.tls)
-        super().__init__(config, self._environment.clock, self._environment.seed("calls"))
-        self.aliases: dict[Address, Address] = {}
-        """The addresses at which this process reaches members, if they differ from the advertised ones."""
-        self._host: HostReads | None = None
-        if place is not None:
-            bytes_max = config.limits.recent_bytes_max
-            self._host = HostReads(place, statement or Statement(0.0), self.tally, bytes_max)
-            self.copies = self._host.copies
-        self._policies = Policies()
-        self._found: tuple[float, list[Address]] = -DISCOVERY_INTERVAL, []
-        self._failure: CacheError | None = None
-        self._confirmed_at = -math.inf
-        self._ranks: dict[Address, float] = {}
-        watch(self, ClientBackend._leave_parent)
+    def __init__(self, operation: Operation[Any], number: int) -> None:  # Any: of every result
+        self.operation = operation
+        self.number = number if operation.writes else 0
+        self.doubt_since = 0.0
+        """When the first attempt was sent whose outcome is unknown."""
+        self.error: CacheError | None = None
+        self.outcome: Any = _WAITING
+        try:
+            self.body = encode_message(operation)
+        except CodecError as error:
+            self.outcome = error
 
-    def __repr__(self) -> str:
-        return f"the cluster at {', '.join(self.config.peers) or self.config.discovery!r}"
+    def take(self, outcome: Outcome, sent_at: float) -> None:
+        """End the call, or keep it for another attempt. The owner's errors are final, except for doubts."""
+        if isinstance(outcome, bytes):
+            self.outcome = decode_result(self.operation, outcome)
+        elif outcome == AGAIN:  # It may have run, and only its result found no room.
+            self._doubt(sent_at)
+        elif isinstance(outcome, (WireError, CacheError)):
+            error = outcome.error() if isinstance(outcome, WireError) else outcome
+            if isinstance(error, IndeterminateError) and not isinstance(error, ResultLostError):
+                self.error = error
+                self._doubt(sent_at)
+            elif error is not outcome or not _is_passing(error):
+                self.fail(error)
+            elif not self.doubt_since:
+                self.error = error
 
-    @property
-    def name(self) -> str:
-        """The name of this process for others."""
-        return f"process-{self._environment.pid() or 0}"
+    def _doubt(self, sent_at: float) -> None:
+        self.doubt_since = self.doubt_since or sent_at or 1e-9
 
-    def _begin_anew(self) -> None:
-        self.random = self._environment.seed("calls")
-        super()._begin_anew()
-        self._pid = os.getpid()
-        self._pause_reads()
-        self._endpoints: dict[asyncio.AbstractEventLoop, Endpoint] = {}
-        self._sockets = SocketLines(
-            self.config,
-            self._caller,
-            self._tls,
-            is_gone=self._is_gone,
-            on_refused=self._on_unreachable,
-            relays=self._relays,
-        )
-        self._checks: set[tuple[Endpoint, Address]] = set()
+    def fail(self, error: CacheError) -> None:
+        if self.doubt_since and self.number and isinstance(error, (RejectedError, ClosedError)):
+            error = IndeterminateError(f"an earlier attempt may have been applied; {error}")
+        self.outcome = error
 
-    def _pause_reads(self) -> None:
-        """Read nothing from the host until `on_first_run` has passed again."""
-        self._is_running = self._on_first_run is None
-        self.__dict__.pop("peek", None)
 
-    def _leave_parent(self) -> None:
-        """Become another caller. A fork from C code runs no hook, so the first call does this, too."""
-        self._inherited.append(self._endpoints)  # Their loops would report lost tasks.
-        self._sockets.close()
-        self.tasks.leave_to_parent()
+class ClusterBackend(ABC):
+    """A `Backend` on the members of a cluster."""
+
+    locate = staticmethod(locate_in_cluster)
+    parts = staticmethod(parts_in_cluster)
+
+    def __init__(self, config: ClusterConfig, clock: Clock, rng: Random) -> None:
+        self.config = config
+        self.timeout = config.operation_timeout
+        self._patience = self.timeout - min(PAUSE_MAX, self.timeout / 10)
+        """The time for a call's attempts. In the rest, it looks for the routes of the next call."""
+        self.monotonic = self.now = clock.monotonic
+        self.wall = clock.wall
+        self.random = rng
+        self.tasks = Tasks()
+        self.tally = Tally()
+        self.copies: Copies | None = None
+        """The rows that a process of a member's host remembers. A client has `near` instead."""
+        self.near = NearCaches()
+        self.subscriptions: dict[bytes, tuple[bytes, str]] = {}
+        self.routes: Routes | None = None
+        """`_use` changes them."""
+        self.is_closed = False
+        self.retries = 0
+        self._router: Router | None = None
+        self._room = message_bytes(config.limits.frame_bytes_max)
+        self._marks: dict[At, int] = {}
         self._begin_anew()
 
-    # -- connections ---------------------------------------------------------------------------
+    def _begin_anew(self) -> None:
+        """Become another caller, as a forked child must."""
+        self._caller = self.random.getrandbits(62) + 1
+        self._numbering = threading.RLock()
+        self._next_number = 1
+        self._pausing = 0
+        self.breaker = Breaker(self.timeout, self.monotonic, self._start_probes)
+        self._open: dict[int, None] = {}
+        """The first number of each running batch of writes, ascending."""
 
-    async def lines(self) -> Lines:
-        """Return the connections for this caller's driver."""
-        if self._pid != os.getpid():
-            self._leave_parent()
-        if self.is_closed:
-            raise ClosedError(
-                "this cache was closed; enter it again with `async with`, or open a new one"
-            )
-        if not self._is_running and self._on_first_run is not None:
-            await self._on_first_run()
-            self._is_running = True
-            if self.copies is not None and not self.is_closed:
-                self.peek = self.copies.peek  # type: ignore[method-assign]  # the hot path
-        if (loop := driving_loop()) is None:
-            return self._blocking_lines()
-        return (self._endpoints.get(loop) or self.endpoint()).lines
+    def _use(self, routes: Routes | None) -> None:
+        self._router = None if routes is None else Router(routes, self.config.limits.key_bytes_max)
+        self.routes = routes
 
-    def _blocking_lines(self) -> Lines:
-        if self._is_simulated:  # A real socket would dial a simulated address.
-            raise WrongLoopError(
-                "a simulated client cannot block; await the call on its event loop"
-            )
-        return self._sockets
+    @abstractmethod
+    async def lines(self) -> Connections:
+        """Return the connections for this caller's driver, or raise `ClosedError`."""
 
-    def endpoint(self) -> Endpoint:
-        """Return the connections of the running loop."""
-        loop, endpoints = asyncio.get_running_loop(), self._endpoints
-        if loop not in endpoints:
-            for closed in [one for one in list(endpoints) if one.is_closed()]:
-                endpoints.pop(closed, None)
-            endpoint = endpoints[loop] = Endpoint(
-                self.config,
-                self._environment,
-                self.metrics,
-                on_silence=lambda address: self._check_on(endpoint, address),
-                on_refused=self._on_unreachable,
-                on_end=lambda: endpoints.pop(loop, None),
-            )
-            endpoint.rpc.detours.members = lambda: list(
-                self.routes.members.values() if self.routes else ()
-            )
-        return endpoints[loop]
-
-    async def request(self, address: Address, message: Request, *, timeout: float) -> Reply:
-        """Send any request once, under either driver. This does not wait for `on_first_run`."""
-        if self._pid != os.getpid():
-            self._leave_parent()
-        lines = self._blocking_lines() if driving_loop() is None else self.endpoint().lines
-        if isinstance(
-            reply := await lines.call(self.aliases.get(address, address), message, timeout),
-            CacheError,
-        ):
-            raise reply
-        return reply
-
-    def _check_on(self, endpoint: Endpoint, address: Address) -> None:
-        async def check() -> None:
-            try:
-                if await self._has_lost(endpoint.lines, address, math.inf):
-                    endpoint.rpc.disconnect(address)
-            finally:
-                self._checks.discard((endpoint, address))
-
-        if (endpoint, address) not in self._checks:
-            self._checks.add((endpoint, address))
-            self.tasks.spawn(check(), "cache.routes")
-
-    def _is_gone(self, address: Address, deadline: float) -> bool:
-        return drive(self._has_lost(self._sockets, address, deadline))
-
-    def _relays(self, to: Address) -> list[Address]:
-        """Return the members that may reach `to`. A worker's own member shares its broken link."""
-        members, own = self._members(), self.aliases.values()
-        others = [one for one in members if one != to and one not in own] if to in members else []
-        return self.random.sample(others, len(others))
-
-    async def _has_lost(self, lines: Lines, address: Address, deadline: float) -> bool:
-        """Return whether the cluster has gone on without a member, as another one says."""
-        if self.routes is not None and address in self.routes.owners:
-            self._ranks[address] = self.monotonic()
-            others = [one for one in self._members() if one != address]
-            deadline = min(deadline, self.monotonic() + ASK_TIMEOUT)
-            try:
-                if address in self.aliases.values() or not await self._ask_own_member(
-                    lines, deadline
-                ):
-                    with suppress(CacheError):
-                        await self._ask(lines, others[:1], deadline)
-            except CacheError:
-                return self.routes is None
-        return self.routes is not None and address not in self.routes.owners
-
-    # -- routes --------------------------------------------------------------------------------
-
-    def _members(self) -> list[Address]:
-        """Return the members: first those that have responded, and last those that have just failed to."""
-        members, ranks = list(self.routes.members.values() if self.routes else ()), self._ranks
-        return sorted(
-            self.random.sample(members, len(members)), key=lambda one: ranks.get(one, 0.0)
-        )
-
-    async def connect(self, timeout: float) -> None:
-        """Fetch the routes now.
+    @abstractmethod
+    async def _find_routes(self, lines: Connections, hint: Address | None, deadline: float) -> None:
+        """Update `routes` if there are newer ones. `hint` is a member that may have them.
 
         Raises:
-            UnavailableError: no member has sent them within `timeout`.
-            JoinRefusedError: the cluster name, secret or protocol version differs.
-            NoQuorumError: the members that responded may not serve.
+            CacheError: further attempts are pointless.
         """
-        lines, deadline = await self.lines(), self.monotonic() + timeout
-        while self.routes is None:
-            await self._find_routes(lines, None, deadline)
-            if self.routes is None and self.monotonic() >= deadline:
-                raise UnavailableError(f"no member responded within {timeout} s: {self._failure}")
-            if self.routes is None:
-                await self._wait_for_routes(0.05)
+
+    def era(self, at: At) -> object:
+        """See `Backend.era`."""
+        return None
+
+    @abstractmethod
+    def rules(self, name: str) -> Rules:
+        """Return the policy of a map."""
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """The name of this process for others."""
+
+    @abstractmethod
+    def peek(self, name: str, key: Key) -> bytes | None:
+        """Return the value of a key that this process can read from a store, or `UNKNOWN`."""
+
+    @abstractmethod
+    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
+        """Return `peek` of each key."""
+
+    @abstractmethod
+    def send(self, operation: Operation[R]) -> None:
+        """See `Backend.send`."""
+
+    def totals_here(self, name: str) -> Totals:
+        """Return the totals of a map in the store that this process reads, backups included."""
+        return Totals()
+
+    def part_of(self, at: At) -> int:
+        """Return a key's slot. The keys of a slot share a partition, however many there are."""
+        return at[2] >> SLOT_SHIFT
+
+    def check_size(self, size: int) -> None:
+        """Raise `CodecError` if a value is over this process's limit. The owner checks its store's."""
+        if size > (limit := self.config.limits.value_bytes_max):
+            raise CodecError(f"value of {size} bytes is over limits.value_bytes_max={limit}")
+
+    def owner_of(self, at: At) -> Address | None:
+        """Return the address of the owner of a key or a narrowed part, or None if there is none."""
+        return None if (router := self._router) is None else router.owner_of(at)
+
+    async def pause(self, lines: Connections, hint: Address | None, began_at: float) -> bool:
+        """Look for newer routes, and wait a little without them. Return False once the time is up."""
+        routes, waited = self.routes, self.monotonic() - began_at
+        if waited >= self._patience:
+            await self._find_routes(lines, None, began_at + self.timeout)
+            return False
+        self.retries += 1
+        try:
+            await self._find_routes(lines, hint, began_at + self._patience)
+        except NoQuorumError as error:
+            if self.monotonic() - began_at - waited > PROMPT:
+                self.breaker.suspect(CLUSTER, error, self._probe_cluster)
+            raise
+        if self.routes is routes:
+            seconds = min(PAUSE_MIN + waited / 8, PAUSE_MAX) + self._pausing * PAUSE_SHARE
+            self._pausing += 1
+            try:
+                await self._wait_for_routes(min(seconds, self._patience - waited + PAUSE_MIN))
+            finally:
+                self._pausing -= 1
+        return self._has_time(began_at)
+
+    def _has_time(self, began_at: float) -> bool:
+        return self.monotonic() - began_at < self._patience
+
+    async def _wait_for_routes(self, seconds: float) -> None:
+        await sleep(seconds)
+
+    async def ready(self) -> None:
+        """Learn the routes, unless this process has them."""
+        await self.learn_routes()
+
+    async def learn_routes(self, *, anew: bool = False) -> None:
+        """Wait until there are routes. With `anew`, first look for newer ones."""
+        if self.routes is None or anew:
+            lines, began_at = await self.lines(), self.monotonic()
+            if refusal := await self.breaker.refusal(CLUSTER):
+                raise refusal
+            await self._find_routes(lines, None, began_at + self.timeout)
+            while self.routes is None:
+                if not await self.pause(lines, None, began_at):
+                    raise self.gave_up(None)
 
     def gave_up(
         self, error: CacheError | None, at: At | None = None, *, writes: bool = True
     ) -> CacheError:
-        """Return the error of a call whose time is up."""
-        return super().gave_up(error or self._failure, at, writes=writes and error is not None)
+        """Return the error of a call whose time is up. Only one that `writes` can be in doubt."""
+        cause = error or "no member serves the key; its replicas may be absent, see `cache members`"
+        is_in_doubt = writes and isinstance(error, IndeterminateError)
+        kind = OperationTimeoutError if is_in_doubt else UnavailableError
+        failure = kind(f"gave up after operation_timeout={self.timeout:g} s: {cause}")
+        if not isinstance(error, OverloadedError):
+            self.suspect(at, failure)
+        return failure
+
+    # -- outages -------------------------------------------------------------------------------
+
+    async def refusal(self, at: At) -> RejectedError | None:
+        """Return the error of a call whose owner is known to be out."""
+        return await self.breaker.refusal(CLUSTER, part_of_owner(self.owner_of(at)))
+
+    def suspect(self, at: At | None, cause: CacheError) -> None:
+        """Note that a call has waited in vain, so that the next ones do not."""
+        if self._why_cut_off(self.monotonic() - self._patience) is not None:
+            self.breaker.suspect(CLUSTER, cause, self._probe_cluster)
+        if at is not None and self.routes is not None:
+            owner, probe = self.owner_of(at), probe_of(at, self.routes)
+            self.breaker.suspect(part_of_owner(owner), cause, partial(self._probe, owner, probe))
 
     def _why_cut_off(self, since: float) -> CacheError | None:
-        if self.routes is not None and self._confirmed_at >= since:
-            return None
-        return UnavailableError(f"no member serves: {self._failure or 'none was found'}")
+        """Return None if a member has confirmed the routes since an instant."""
+        return UnavailableError("the member has no table yet") if self.routes is None else None
 
     def _start_probes(self, work: Work) -> None:
-        (super()._start_probes if self._is_simulated else in_thread)(work)
+        self.tasks.spawn(work(), "cache.probe", Context())
 
-    async def _find_routes(self, lines: Lines, hint: Address | None, deadline: float) -> None:
-        if self.is_closed:
-            raise ClosedError("this cache was closed during the call")
-        if await self._ask_own_member(lines, deadline) and hint is None:
-            return
-        known = [*([hint] if hint else ()), *self._members()]
-        with suppress(NoQuorumError, JoinRefusedError):  # The seeds may name a side that serves.
-            if await self._ask(lines, known, deadline):
-                return
-        await self._ask(lines, [*await self._seeds(), *known[:1]], deadline)
-
-    async def _ask_own_member(self, lines: Lines, deadline: float) -> bool:
-        """Act like `_ask` for a worker's member. If its side may not serve, no call tries the others."""
+    async def _probe_cluster(self) -> CacheError | None:
+        lines, began_at = await self.lines(), self.monotonic()
         try:
-            return await self._ask(lines, list(self.aliases), deadline)
-        except NoQuorumError:
-            self._use(None)
-            raise
+            await self._find_routes(lines, None, began_at + self.timeout)
+        except NoQuorumError as error:
+            return error
+        return self._why_cut_off(began_at)
 
-    async def _ask(self, lines: Lines, addresses: list[Address], deadline: float) -> bool:
-        """Return whether a member has sent or confirmed the routes. Otherwise raise a refusal, if any."""
-        refusal: CacheError | None = None
-        for address in dict.fromkeys(self.aliases.get(one, one) for one in addresses):
-            if (left := deadline - self.monotonic()) <= 0:
-                break
-            request = FetchRoutes(self.routes.table_id if self.routes else 0)
-            reply = await lines.call(address, request, min(left, ASK_TIMEOUT))
-            self._ranks[address] = self.monotonic() if isinstance(reply, CacheError) else -1.0
-            if isinstance(reply, (Routes, Done)):
-                self._failure, self._confirmed_at = None, self.monotonic()
-                if isinstance(reply, Routes) and reply.table_id != (
-                    self.routes and self.routes.table_id
-                ):
-                    self._adopt(reply)
-                return True
-            if isinstance(reply, CacheError):
-                self._failure = reply
-                refusal = (
-                    reply
-                    if isinstance(reply, (NoQuorumError, JoinRefusedError, ConfigError))
-                    else refusal
-                )
-        if refusal is not None:
-            raise refusal
-        return False
+    async def _probe(self, owner: Address | None, probe: Operation[Any]) -> CacheError | None:
+        """Wait for an owner as a call does, and so follow a failover or find a relay."""
+        call = _Call(probe, 0)
+        await self._finish(await self.lines(), [call], self.monotonic(), is_due=True)
+        is_out = isinstance(call.outcome, UnavailableError) and self.owner_of(probe.at) == owner
+        return call.outcome if is_out else None
 
-    def _adopt(self, routes: Routes) -> None:
-        with suppress(TypeError, ConfigError):
-            self._policies = Policies(
-                {name: MapPolicy(**own) for name, own in routes.policies.items()}
-            )
-        if alias := self.aliases.get if self.aliases else None:
-            members = {
-                member: alias(address, address) for member, address in routes.members.items()
-            }
-            routes = replace(
-                routes, members=members, owners=[one and alias(one, one) for one in routes.owners]
-            )
-        self._ranks = {one: self._ranks.get(one, 0.0) for one in routes.members.values()}
-        self._use(routes)
+    # -- reads ---------------------------------------------------------------------------------
 
-    async def _seeds(self) -> list[Address]:
-        if self.config.discovery is None and not any(map(is_name, self.config.peers)):
-            return list(self.config.peers)
-        if self.monotonic() - self._found[0] >= DISCOVERY_INTERVAL:
-            if await is_blocking():
-                with ThreadPoolExecutor(1) as pool:  # A discovery needs an event loop.
-                    found = pool.submit(asyncio.run, self._discover()).result()
-            else:
-                found = await self._discover()
-            self._found = self.monotonic(), found or self._found[1]
-        return self._found[1]
+    async def fetch(self, name: str, keys: list[Key], reader: int = 0) -> list[Any]:
+        """Return the encoded value of each key, None if it is absent, or `UNKNOWN` if it needs a `Get`.
 
-    async def _discover(self) -> list[Address]:
-        finder = Finder(self.config, self.metrics)
-        finder.has_dns = (
-            self._environment.has_dns and self.config.tls is None
-        )  # TLS checks the names.
-        try:
-            await finder.enter(self.config)
-            return await finder.find()
-        finally:
-            await finder.withdraw()
-
-    def rules(self, name: str) -> Rules:
-        """Return the policy of a map, as a member has stated it."""
-        return self._policies.of(name)
-
-    # -- calls ---------------------------------------------------------------------------------
-
-    def peek(self, name: str, key: Key) -> bytes | None:
-        """Return `UNKNOWN`. While a worker runs, `Copies.peek` takes the place of this method."""
-        return UNKNOWN  # type: ignore[no-any-return]
-
-    def peek_many(self, name: str, keys: list[Key]) -> list[bytes | None]:
-        """Return `peek` of each key."""
-        if self.copies is None or self.is_closed or not self._is_running:
-            return [UNKNOWN] * len(keys)
-        return self.copies.peek_many(name, keys)
-
-    def totals_here(self, name: str) -> Totals:
-        """Return the totals of a map on this worker's host, backups included."""
-        return Totals() if self._host is None else self._host.totals(name)
-
-    def take_seat(self) -> None:
-        """Open the host's store and state this worker's settings there, or do nothing without a place.
-
-        Raises:
-            BusyError: try again.
+        A near cache passes its `Read.reader`, and gets a `Lent` for each value and absence.
         """
-        if self._host is not None:
-            self._host.enter()
+        # Any: the items of `Values`, without codes.
+        if is_gathering(self):
+            return [UNKNOWN] * len(keys)
+        lines, began_at = await self.lines(), self.monotonic()
+        if self.breaker.parts:
+            for key in keys:
+                if refusal := await self.refusal(self._at(name, key)):
+                    raise refusal
+        values: list[Any] = [AGAIN] * len(keys)
+        copies, router, ticket = self.copies, self._router, None
+        if router is not None and (copies is not None or len(keys) == 1):
+            targets = router.targets(name, keys)
+            if copies is not None and (ticket := copies.begin_read(targets)):
+                reader = ticket[2]
+            if len(keys) == 1 and targets[0] is not None:
+                values[0] = await lines.read(targets[0], reader, self._patience)
+        if not values or type(values[0]) not in _SETTLED:
+            values = await self._fetch(lines, name, keys, reader, values, began_at)
+        if copies is not None and ticket is not None:
+            copies.end_read(ticket, name, keys, values)
+        return values
 
-    def send(self, operation: Operation[R]) -> None:
-        """Run an operation now, or in a task if that would block an event loop."""
-        if self.routes is None or self.is_closed:
-            return
-        if running_loop() is not None:
-            self.tasks.spawn(self.run(operation), "cache.send")
-            return
-        with suppress(CacheError):
-            drive(self.run(operation))
+    async def _fetch(
+        self,
+        lines: Connections,
+        name: str,
+        keys: list[Key],
+        reader: int,
+        values: list[Any],
+        began_at: float,
+    ) -> list[Any]:
+        """Replace codes and errors in `values`, which are the outcomes of the last attempt for each key."""
+        # Any: an `Outcome`, and in the end a result.
+        hint, has_progress = None, True
+        left: Sequence[int] = range(len(keys))
+        outcomes = dict.fromkeys(values[:1])
+        while True:
+            if errors := [one for one in outcomes if isinstance(one, CacheError)]:
+                if final := [one for one in errors if not _is_passing(one)]:
+                    raise final[0]
+            if SLOW in outcomes:
+                left = [index for index in left if values[index] != SLOW]
+                values = [UNKNOWN if type(one) is int and one == SLOW else one for one in values]
+            if not left:
+                return values
+            if errors or MOVED in outcomes or not has_progress:
+                if not await self.pause(lines, hint, began_at):
+                    at = self._at(name, keys[left[0]])
+                    raise self.gave_up(errors[0] if errors else None, at, writes=False)
+            reads, hint = self._reads(name, keys, reader, left), None
+            requests = [(address, read) for address, (read, _) in reads.items()]
+            replies = await lines.exchange(requests, began_at + self._patience - self.monotonic())
+            for (address, (_, indexes)), reply in zip(reads.items(), replies, strict=True):
+                found = outcomes_of(reply, len(indexes))
+                hint = address if int in map(type, found) and MOVED in found else hint
+                for index, value in zip(indexes, found, strict=True):
+                    values[index] = value
+            if _SETTLED.issuperset(map(type, values)):
+                return values
+            count, left = len(left), [one for one in left if type(values[one]) not in _SETTLED]
+            outcomes = dict.fromkeys(values[one] for one in left)
+            is_full = bool(reads) and AGAIN in outcomes
+            has_progress = len(left) < count or (is_full and self._has_time(began_at))
 
-    def reopen(self) -> None:
-        """Accept calls again after `close`."""
-        self.is_closed = False
+    def _at(self, name: str, key: Key) -> At:
+        return self.locate(name, encode_key(key))
 
-    async def close(self) -> None:
-        """Cancel loads, close the connections and leave the host's store. Idempotent."""
-        if self._pid != os.getpid():
-            self._leave_parent()
-        self.is_closed = True
-        self._pause_reads()
-        self._use(None)
-        self.breaker.parts.clear()
+    def _reads(
+        self, name: str, keys: list[Key], reader: int, indexes: Sequence[int]
+    ) -> dict[Address, tuple[Read, list[int]]]:
+        """Return the next request to each owner, with the indexes of its keys."""
+        reads: dict[Address, tuple[Read, list[int]]] = {}
+        if (router := self._router) is None:
+            return reads
+        room = self._room
+        targets = router.targets(name, [keys[index] for index in indexes])
+        for index, target in zip(indexes, targets, strict=True):
+            if target is not None:
+                lane, partition, wire_key, size, _ = target
+                read, some = reads.get(lane[0]) or reads.setdefault(
+                    lane[0], (Read(*lane[1:], [], [], reader), [])
+                )
+                read.partitions.append(partition)
+                read.keys.append(wire_key)
+                some.append(index)
+                if (room := room - size) < 0:
+                    break
+        return reads
+
+    # -- operations ----------------------------------------------------------------------------
+
+    async def run(self, operation: Operation[R]) -> R:
+        """Run an operation once; see `Backend.run`."""
+        if is_gathering(self) and (gathered := await hand_over(operation)):
+            outcome = gathered[0]
+        elif operation.is_wide or self._router is None or self.breaker.parts:
+            (outcome,) = await self.run_all([operation])
+        else:
+            lines, began_at = await self.lines(), self.monotonic()
+            first, low_water = self._take_numbers(1)
+            try:
+                call, address = _Call(operation, first), self.owner_of(operation.at)
+                if address is not None and call.outcome is _WAITING:
+                    attempt = call.number, 0.0, call.body
+                    call.take(
+                        await lines.run(address, self._caller, low_water, attempt, self._patience),
+                        began_at,
+                    )
+                if call.outcome is _WAITING:
+                    await self._finish(lines, [call], began_at, is_due=call.error is None)
+            finally:
+                self._end_numbers(first, (operation,))
+            outcome = call.outcome
+        if isinstance(outcome, CacheError):
+            raise outcome
+        return outcome  # type: ignore[no-any-return]
+
+    async def run_all(self, operations: Sequence[Operation[R]]) -> list[R | CacheError]:
+        """Run operations in any order, and return the result or the error of each."""
+        lines, began_at = await self.lines(), self.monotonic()
+        first, _ = self._take_numbers(len(operations))
         try:
-            await self.tasks.cancel()
+            calls = [_Call(one, first + index) for index, one in enumerate(operations)]
+            for call in calls if self.breaker.parts else ():
+                if call.outcome is _WAITING and (refusal := await self.refusal(call.operation.at)):
+                    call.outcome = refusal
+            await self._finish(lines, calls, began_at, is_due=True)
         finally:
-            self._sockets.close()
-            if self._host is not None:
-                self._host.leave()
-            endpoints = self._endpoints.copy()
-            here = driving_loop()
-            for loop, endpoint in endpoints.items():
-                if loop is not here:
-                    endpoint.close_soon()
-        if here is not None and here in endpoints:
-            await endpoints[here].close()
+            self._end_numbers(first, operations)
+        return [call.outcome for call in calls]
+
+    def _take_numbers(self, count: int) -> tuple[int, int]:
+        """Return the first of some new numbers, and the lowest one that is in use."""
+        with self._numbering:
+            first = self._next_number
+            self._next_number, self._open[first] = first + count + 1, None
+            return first, next(iter(self._open))
+
+    def _end_numbers(self, first: int, operations: Sequence[Operation[Any]]) -> None:
+        with self._numbering:
+            self._open.pop(first, None)
+        if self.near.latest:
+            self.near.note_writes(operations)
+
+    async def _finish(
+        self, lines: Connections, calls: list[_Call], began_at: float, *, is_due: bool
+    ) -> None:
+        """Repeat calls until each has an outcome. The first attempt needs no pause if it `is_due`."""
+        hint = None
+        while calls := [call for call in calls if call.outcome is _WAITING]:
+            try:
+                if not is_due and not await self.pause(lines, hint, began_at):
+                    for call in calls:
+                        one = call.operation
+                        call.fail(self.gave_up(call.error, one.at, writes=one.writes))
+                    return
+            except CacheError as error:
+                for call in calls:
+                    call.fail(error)
+                return
+            is_due, hint = await self._attempt(lines, calls, began_at)
+
+    async def _attempt(
+        self, lines: Connections, calls: list[_Call], began_at: float
+    ) -> tuple[bool, Address | None]:
+        """Send a batch to each owner. Return whether the rest is due, and who may have newer routes."""
+        batches, now = self._batches(calls), self.monotonic()
+        with self._numbering:
+            low_water = next(iter(self._open), 0)
+        requests = [
+            (
+                address,
+                RunOperations(self._caller, low_water, [_attempt_of(call, now) for call in batch]),
+            )
+            for address, batch in batches.items()
+        ]
+        replies = await lines.exchange(requests, began_at + self._patience - now)
+        hint, has_progress = None, False
+        for (address, batch), reply in zip(batches.items(), replies, strict=True):
+            for call, outcome in zip(batch, outcomes_of(reply, len(batch)), strict=True):
+                call.take(outcome, now)
+                if call.outcome is not _WAITING or (outcome == AGAIN and self._has_time(began_at)):
+                    has_progress = True
+                elif outcome == MOVED:
+                    hint = address
+        return has_progress and hint is None, hint
+
+    def _batches(self, calls: list[_Call]) -> dict[Address, list[_Call]]:
+        batches: dict[Address, list[_Call]] = {}
+        sizes: dict[Address, int] = {}
+        for call in calls:
+            operation = call.operation
+            if operation.is_wide and self._split(operation.at) != [operation.at]:
+                call.outcome = NotOwnerError("the partitions of this part have moved")
+            elif (address := self.owner_of(operation.at)) is not None:
+                size = sizes[address] = sizes.get(address, 0) + ITEM_BYTES + len(call.body)
+                if size <= self._room or address not in batches:
+                    batches.setdefault(address, []).append(call)
+        return batches
+
+    # -- parts ---------------------------------------------------------------------------------
+
+    async def run_parts(self, operations: Sequence[Wide]) -> list[tuple[Wide, Any]]:
+        """Run operations on parts, split by owner; see `Backend.run_parts`."""
+        done: list[tuple[Wide, Any]] = []  # Any: the results
+        left, lines, began_at = list(operations), await self.lines(), self.monotonic()
+        if refusal := await self.breaker.refusal(CLUSTER):
+            raise refusal
+        while left:
+            if self.routes is None and not await self.pause(lines, None, began_at):
+                raise self.gave_up(None)
+            if self.routes is None:
+                continue
+            narrow = [replace(one, at=at) for one in left for at in self._split(one.at)]
+            left = []
+            for operation, outcome in zip(narrow, await self.run_all(narrow), strict=True):
+                if isinstance(outcome, NotOwnerError) and self._has_time(began_at):
+                    left.append(operation)
+                elif isinstance(outcome, CacheError):
+                    raise outcome
+                else:
+                    done.append((operation, outcome))
+        return done
+
+    def _split(self, part: At) -> list[At]:
+        return [part] if (router := self._router) is None else router.split(part)
+
+    # -- waits ---------------------------------------------------------------------------------
+
+    def marks(self, *places: At) -> Mapping[At, int]:
+        """Return the last known state of addresses. A `wait` with an outdated one returns at once."""
+        if self.is_closed:
+            raise ClosedError(
+                "this cache was closed; enter it again with `async with`, or open a new one"
+            )
+        return {at: self._marks.get(at, 0) for at in places}
+
+    async def wait(self, marks: Mapping[At, int], seconds: float) -> None:
+        """Wait until an owner reports a signal at one of the addresses."""
+        lines, seconds = await self.lines(), min(seconds, WATCH_SECONDS_MAX)
+        if seconds <= 0 or self.marks(*marks) != marks:
+            await sleep(0)
+            return
+        owners: dict[Address | None, list[At]] = {}
+        for at in marks:
+            owners.setdefault(self.owner_of(at), []).append(at)
+        watches = [
+            (address, WatchMarks([(at[2], marks[at]) for at in places], seconds))
+            for address, places in owners.items()
+            if address is not None
+        ]
+        replies = await lines.exchange(watches, seconds + 1, takes_first=True) if watches else []
+        if len(self._marks) > MARKS_MAX:
+            self._marks = {}
+        for (address, _), reply in zip(watches, replies, strict=True):
+            if type(reply) is Marks:
+                self._marks.update(zip(owners[address], reply.marks, strict=False))
+        if not any(type(reply) is Marks for reply in replies):
+            await sleep(min(seconds, PAUSE_MAX))
+
+
+def _attempt_of(call: _Call, now: float) -> Attempt:
+    return call.number, call.doubt_since and max(now - call.doubt_since, 1e-9), call.body
+
+
+def _is_passing(error: CacheError) -> bool:
+    """Return whether a request that has failed on its way may succeed later."""
+    return isinstance(error, (UnavailableError, OverloadedError, IndeterminateError, ClosedError))

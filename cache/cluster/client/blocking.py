@@ -1,4 +1,4 @@
-"""`SocketLines`: the connections of blocking callers. Each call has a `Line` to itself while it waits."""
+"""`SocketConnections`: those of blocking callers. Each call has a connection to itself while it waits."""
 
 from __future__ import annotations
 
@@ -14,17 +14,21 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.cluster.calls.lines import SILENCE, PlainLines, Requests, checked
-from cache.cluster.calls.messages import FetchRoutes, Read, Run
-from cache.cluster.client.line import IDLE_SECONDS, PROOF_SECONDS, Line, readable
+from cache.cluster.client.blocking_connection import (
+    IDLE_SECONDS,
+    PROOF_SECONDS,
+    BlockingConnection,
+    readable,
+)
+from cache.cluster.client.connections import SILENCE, PlainLines, Requests, checked
 from cache.cluster.config import ClusterConfig
-from cache.cluster.credentials import Credentials
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.transport.handshake import NONCE_BYTES, Handshake, Side, derive_key, new_hello
-from cache.cluster.transport.sockets import tune
-from cache.cluster.wire import frames
-from cache.cluster.wire.messages import Failure, encode_message
-from cache.cluster.wire.registry import Reply, Request
+from cache.cluster.net import frames
+from cache.cluster.net.credentials import Credentials
+from cache.cluster.net.handshake import NONCE_BYTES, Handshake, StreamSide, derive_key, new_hello
+from cache.cluster.net.messages import Reply, Request, WireError, encode_message
+from cache.cluster.net.sockets import tune
+from cache.cluster.replication.call_messages import FetchRoutes, Read, RunOperations
 from cache.errors import (
     CacheError,
     CodecError,
@@ -44,8 +48,8 @@ IDLE_MAX: Final = 16
 WAIT_MIN: Final = 0.01
 
 
-class SocketLines(PlainLines):
-    """The `Lines` of all threads of one process.
+class SocketConnections(PlainLines):
+    """The `Connections` of all threads of one process.
 
     Args:
         config: the client's settings.
@@ -67,11 +71,11 @@ class SocketLines(PlainLines):
         relays: Callable[[Address], list[Address]],
     ) -> None:
         self._config = config
-        self._introduction = encode_message(Run(caller, 0, []))
+        self._introduction = encode_message(RunOperations(caller, 0, []))
         self._is_gone = is_gone
         self._on_refused = on_refused
         self._relays = relays
-        self._idle: defaultdict[Address, list[Line]] = defaultdict(list)
+        self._idle: defaultdict[Address, list[BlockingConnection]] = defaultdict(list)
         self._tls = tls
 
     async def call(self, address: Address, request: Request, timeout: float) -> Reply | CacheError:
@@ -81,12 +85,12 @@ class SocketLines(PlainLines):
     async def exchange(
         self, requests: Requests, timeout: float, *, takes_first: bool = False
     ) -> Sequence[Reply | CacheError | None]:
-        """See `Lines.exchange`."""
+        """See `Connections.exchange`."""
         deadline = time.monotonic() + timeout
         begun = [self._begin(*one, deadline - time.monotonic()) for one in requests]
         if not takes_first or len(begun) == 1:
             return [self._end(line) for line in begun]
-        lines = [line for line in begun if isinstance(line, Line)]
+        lines = [line for line in begun if isinstance(line, BlockingConnection)]
         replies: dict[object, Reply | CacheError] = {
             line: self._end(line) for line in (readable(lines, timeout) if lines else ())
         }
@@ -95,7 +99,9 @@ class SocketLines(PlainLines):
                 self._release(line)  # Its next user skips the late response.
         return [one if isinstance(one, CacheError) else replies.get(one) for one in begun]
 
-    def _begin(self, address: Address, request: Request, timeout: float) -> Line | CacheError:
+    def _begin(
+        self, address: Address, request: Request, timeout: float
+    ) -> BlockingConnection | CacheError:
         try:
             body, line = encode_message(request), self._take(address, request, timeout)
         except CacheError as error:
@@ -111,8 +117,8 @@ class SocketLines(PlainLines):
             return self._lose(line, error)
         return line
 
-    def _end(self, line: Line | CacheError) -> Reply | CacheError:
-        if not isinstance(line, Line):
+    def _end(self, line: BlockingConnection | CacheError) -> Reply | CacheError:
+        if not isinstance(line, BlockingConnection):
             return line
         try:
             request, reply = line.request, line.receive()
@@ -120,10 +126,12 @@ class SocketLines(PlainLines):
             return self._lose(line, error)
         self._release(line)
         assert request is not None
-        return reply.error() if type(reply) is Failure else checked(request, reply)
+        return reply.error() if type(reply) is WireError else checked(request, reply)
 
-    def _on_silence(self, line: Line) -> None:
-        if type(line.request) in (Read, Run) and self._is_gone(line.address, line.deadline):
+    def _on_silence(self, line: BlockingConnection) -> None:
+        if type(line.request) in (Read, RunOperations) and self._is_gone(
+            line.address, line.deadline
+        ):
             raise ConnectionLostError(f"{line.address} is no longer a member")
         if (left := line.deadline - time.monotonic()) <= 0:
             raise OperationTimeoutError(f"{line.address} has not responded in time")
@@ -131,7 +139,7 @@ class SocketLines(PlainLines):
 
     # -- the pool ------------------------------------------------------------------------------
 
-    def _take(self, address: Address, request: Request, timeout: float) -> Line:
+    def _take(self, address: Address, request: Request, timeout: float) -> BlockingConnection:
         idle, now = self._idle[address], time.monotonic()
         while True:
             try:
@@ -151,14 +159,14 @@ class SocketLines(PlainLines):
                     line.wake(now)
                     return line
 
-    def _release(self, line: Line) -> None:
+    def _release(self, line: BlockingConnection) -> None:
         line.request, line.used_at = None, time.monotonic()
         if line.socket.gettimeout() != SILENCE:
             line.socket.settimeout(SILENCE)
         if len(idle := self._idle[line.address]) < IDLE_MAX:
             idle.append(line)
 
-    def _lose(self, line: Line, error: Exception) -> CacheError:
+    def _lose(self, line: BlockingConnection, error: Exception) -> CacheError:
         line.reset()
         self._idle.pop(line.address, None)  # They have most likely ended with it.
         if isinstance(error, (OperationTimeoutError, ConnectionLostError)):
@@ -171,7 +179,7 @@ class SocketLines(PlainLines):
 
     # -- new lines -----------------------------------------------------------------------------
 
-    def _connect(self, address: Address, request: Request, deadline: float) -> Line:
+    def _connect(self, address: Address, request: Request, deadline: float) -> BlockingConnection:
         """Return a direct line, or one through a relay if the member's port is out of reach."""
         try:
             try:
@@ -198,14 +206,17 @@ class SocketLines(PlainLines):
         relay: Address | None,
         request: Request,
         deadline: float,
-    ) -> Line:
+    ) -> BlockingConnection:
         with ExitStack() as undo:
             tune(undo.enter_context(sock))
             if self._tls is not None:
                 host = parse_address(relay or address)[0]
                 sock = undo.enter_context(self._tls.wrap_socket(sock, server_hostname=host))
             sock.settimeout(SILENCE)
-            line, limit = Line(address, sock, self._on_silence), self._config.limits.frame_bytes_max
+            line, limit = (
+                BlockingConnection(address, sock, self._on_silence),
+                self._config.limits.frame_bytes_max,
+            )
             line.request, line.deadline = request, deadline
             if relay is not None:
                 line.greet(self._handshake(relay, tunnel_to=address, relay=relay), limit)
@@ -223,7 +234,7 @@ class SocketLines(PlainLines):
             nonce=os.urandom(NONCE_BYTES),
         )
         key = derive_key(Credentials(self._config).of_client(to))
-        return Handshake(Side.INITIATOR, replace(hello, **route), key)
+        return Handshake(StreamSide.INITIATOR, replace(hello, **route), key)
 
 
 def _dial(address: Address, deadline: float) -> socket.socket:

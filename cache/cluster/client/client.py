@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from typing import Any, Final, Self
 
 from cache.api import Cache
-from cache.cluster.calls.near_settings import NearCache
-from cache.cluster.client.backend import ClientBackend
-from cache.cluster.client.member import CALL_TIMEOUT, RemoteMember
+from cache.cluster.client.maps import ClusterMaps
+from cache.cluster.client.near_settings import NearCache
+from cache.cluster.client.remote_backend import ClientBackend
+from cache.cluster.client.remote_member import CALL_TIMEOUT, RemoteMember
 from cache.cluster.config import ClusterConfig
 from cache.cluster.config.checks import check_address
-from cache.cluster.discovery.siblings import Siblings
-from cache.cluster.environment import Environment
+from cache.cluster.config.siblings import Siblings
 from cache.cluster.ids import Address
-from cache.cluster.maps import ClusterMaps
+from cache.cluster.net.environment import Environment
 from cache.cluster.placement.table import version_of
 from cache.errors import ClosedError, ConfigError
 from cache.values.durations import DEFAULT

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 
-from cache.cluster.calls.lines import LoopLines
+from cache.cluster.client.connections import LoopConnections
 from cache.cluster.config import ClusterConfig
-from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
-from cache.cluster.transport.rpc import RpcEndpoint
+from cache.cluster.net.environment import Environment
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
 from cache.runtime.threads import running_loop
@@ -47,7 +47,7 @@ class Endpoint:
             scope=self._scope,
         )
         self.rpc.on_refused = on_refused
-        self.lines = LoopLines(self.rpc, on_silence=on_silence)
+        self.lines = LoopConnections(self.rpc, on_silence=on_silence)
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
         self._is_closing = False

@@ -12,13 +12,12 @@ from typing import Any, Final
 import msgpack
 
 from cache.api import Cache
-from cache.cluster.client.member import pack, unpack
 from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
 from cache.cluster.client.methods import call_method
+from cache.cluster.client.remote_member import pack, unpack
+from cache.cluster.net.messages import Done, Reply
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.cluster.placement.messages import Forget
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import Done
-from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError, CodecError, RemoteProtocolError
 
 METHODS: Final = (

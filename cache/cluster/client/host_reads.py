@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from cache.cluster.calls.copies import Copies
+from cache.cluster.client.copies import Copies
 from cache.cluster.replication.cells import Cells
 from cache.cluster.replication.member_store import WORKER
 from cache.store.counts import Tally

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from cache.cluster.wire.messages import WireMessage
+from cache.cluster.net.messages import Reply, Request
 
 
-class CallMap(WireMessage, frozen=True, tag=80):
+class CallMap(Request, frozen=True, tag=80):
     """Any connection to any member: run a map operation as if called there. The response is `Called`."""
 
     map: str
@@ -14,23 +14,23 @@ class CallMap(WireMessage, frozen=True, tag=80):
     """MessagePack map of keyword arguments."""
 
 
-class Called(WireMessage, frozen=True, tag=81):
+class Called(Reply, frozen=True, tag=81):
     """MessagePack of the result."""
 
     result: bytes
 
 
-class Inspect(WireMessage, frozen=True, tag=82):
+class Inspect(Request, frozen=True, tag=82):
     """Query a member's state: "status", "members", "table", "stats" or "copies:<map>:<hex key>"."""
 
     what: str
 
 
-class Inspected(WireMessage, frozen=True, tag=83):
+class Inspected(Reply, frozen=True, tag=83):
     """Reply with the result as MessagePack."""
 
     result: bytes
 
 
-class Drain(WireMessage, frozen=True, tag=84):
+class Drain(Request, frozen=True, tag=84):
     """Make a member leave gracefully. The response is `Inspected` with the drain result."""

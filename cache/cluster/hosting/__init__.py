@@ -1,1 +1,1 @@
-"""The workers of a host are one member, which runs in a process that they start themselves."""
+"""Puts the parts together: a member in this process, or a worker's way to its host's."""

@@ -23,7 +23,7 @@ def _main() -> None:
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     signal.setitimer(signal.ITIMER_REAL, 0)
     sys.path[:] = search_path
-    process = importlib.import_module("cache.cluster.hosting.process")
+    process = importlib.import_module("cache.daemon.process")
     process.run(*pickle.loads(settings), descriptor)  # noqa: S301
 
 

@@ -10,14 +10,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from cache import __version__
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.siblings import Siblings
+from cache.cluster.config.siblings import Siblings
 from cache.cluster.ids import parse_address
-from cache.cluster.wire.messages import PROTOCOL_VERSION
+from cache.cluster.net.messages import PROTOCOL_VERSION
 from cache.errors import require
 from cache.runtime.lookups import is_ip_address
 from cache.runtime.system.machine import IS_POSIX
+from cache.runtime.version import __version__
 from cache.store.folder import Place
 from cache.store.policies import LIFETIME_DEFAULT
 

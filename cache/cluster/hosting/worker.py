@@ -1,35 +1,31 @@
-"""`Worker`: a process's way into a cluster through its host's member."""
+"""`HostWorker`: a process's way into a cluster through its host's member."""
 
 from __future__ import annotations
 
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cache.backends.maps import statement_of
-from cache.backends.opening import SharedOpening
-from cache.cluster.client.backend import ClientBackend
+from cache.cluster.client.maps import ClusterMaps
+from cache.cluster.client.remote_backend import ClientBackend
 from cache.cluster.config import ClusterConfig
-from cache.cluster.hosting.keeper import MemberKeeper
+from cache.cluster.hosting.opening import MakeNode, SharedOpening
 from cache.cluster.hosting.settings import check_quorums
+from cache.cluster.hosting.supervisor import MemberSupervisor
 from cache.cluster.ids import Address
-from cache.cluster.maps import ClusterMaps
-from cache.cluster.transport.names import is_name
-from cache.cluster.wire.registry import Reply, Request
+from cache.cluster.net.messages import Reply, Request
+from cache.cluster.net.names import is_name
 from cache.errors import NoQuorumError
 from cache.features.drivers import sleep
 from cache.runtime.asyncio_cleanup import anyio_shield
 from cache.runtime.outages import STORE, Outages
 from cache.store.shards import BusyError
 
-if TYPE_CHECKING:
-    from cache.cluster.node import Node
-    from cache.cluster.parts.worker import WorkerPart
-
 SEAT_INTERVAL: Final = 0.005
 
 
-class Worker(SharedOpening["WorkerPart"]):
+class HostWorker(SharedOpening):
     """One opening of an application's cluster, with this process's databases and processors.
 
     The host's first member starts when a server loads the application, at the first call, or at `start`.
@@ -39,10 +35,10 @@ class Worker(SharedOpening["WorkerPart"]):
         ConfigError: the hosts in `peers` could never meet a quorum.
     """
 
-    def __init__(self, config: ClusterConfig, *, node: Node | None = None) -> None:
+    def __init__(self, config: ClusterConfig, make_node: MakeNode) -> None:
         check_quorums(config)
-        super().__init__(config, node)
-        self.member = MemberKeeper(config)
+        super().__init__(config, make_node)
+        self.member = MemberSupervisor(config)
         self.backend = ClientBackend(
             config.with_changes(discovery=None),
             place=self.member.files.place,
@@ -58,11 +54,6 @@ class Worker(SharedOpening["WorkerPart"]):
     def is_closed(self) -> bool:
         """Whether it refuses calls."""
         return self.backend.is_closed
-
-    def _new_part(self) -> WorkerPart:
-        from cache.cluster.parts.worker import WorkerPart  # noqa: PLC0415  # Most programs use only maps.
-
-        return WorkerPart(self)
 
     async def _enter(self) -> None:
         """Reach the member, and start what the settings ask for. This precedes each process's first call."""
@@ -91,7 +82,7 @@ class Worker(SharedOpening["WorkerPart"]):
             await sleep(SEAT_INTERVAL)
 
     async def start(self) -> None:
-        """Start the member unless it runs, and wait until it serves. `MemberKeeper.reach` has the errors."""
+        """Start the member unless it runs, and wait until it serves. See `MemberSupervisor.reach`."""
         self.require_open()
         await self.member.reach(until_serving=True)
         with suppress(NoQuorumError):  # The application lives without a quorum.

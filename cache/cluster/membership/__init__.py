@@ -1,0 +1,1 @@
+"""Membership: how members find each other, and learn by gossip who lives."""

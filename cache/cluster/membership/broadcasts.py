@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 
 from cache.cluster.ids import MemberId
-from cache.cluster.wire.packets import MemberUpdate
+from cache.cluster.membership.packets import MemberUpdate
 
 
 def retransmit_limit(multiplier: int, member_count: int) -> int:

@@ -29,8 +29,8 @@ from cache.cluster.membership.members import (
 )
 from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.membership.outputs import MembersChanged, Noted, Output, SendPacket
+from cache.cluster.membership.packets import MemberUpdate, PacketCodec, Part
 from cache.cluster.membership.suspicion import Awareness, Suspicion, suspicion_timeout
-from cache.cluster.wire.packets import MemberUpdate, PacketCodec, Part
 
 SMALL_CLUSTER: Final = 8
 """Cluster size up to which each gossip round goes to all members."""

@@ -13,11 +13,11 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.finder import Finder
-from cache.cluster.discovery.siblings import Siblings
+from cache.cluster.config.siblings import Siblings
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.discovery.finder import Finder
+from cache.cluster.membership.join_messages import JoinVerdict
 from cache.cluster.membership.members import Member, member_from_record
 from cache.cluster.membership.messages import (
     Looking,
@@ -26,11 +26,11 @@ from cache.cluster.membership.messages import (
     StreamPing,
 )
 from cache.cluster.membership.reachability import ReachabilityCheck
-from cache.cluster.membership.search import Round, Search, Step
+from cache.cluster.membership.search import ClusterSearch, Round, SearchStep
 from cache.cluster.membership.swim import Swim
-from cache.cluster.transport.link import UnresponsivePeerError
-from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.registry import Reply
+from cache.cluster.net.link import UnresponsivePeerError
+from cache.cluster.net.messages import Reply
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.errors import (
     CacheError,
     IndeterminateError,
@@ -69,7 +69,7 @@ ADMIT_DIFFERS: Final = 'admit differs: "ask" must be set on every member, or on 
 
 
 class JoinGate(Protocol):
-    """Restricts the nodes with which a member exchanges its member list; see `admission/gate.py`."""
+    """Restricts the nodes with which a member exchanges its member list; see `hosting/admission.py`."""
 
     is_waiting: bool
     """Whether this node has found a cluster that has not admitted it."""
@@ -122,7 +122,7 @@ class Joiner:
         self._scope = scope
         self._gate: JoinGate | None = None
         local = swim.view.local
-        self.search = Search(local.id, local.address)
+        self.search = ClusterSearch(local.id, local.address)
         self._responders: list[Address] = []
         """The peers that have sent their member lists in the last search."""
         self._reachability = ReachabilityCheck(config, local.id, local.address, rpc)
@@ -194,20 +194,20 @@ class Joiner:
             if must_be_found:
                 search.take_priority()
             match step:
-                case Step.FORM_ALONE:
+                case SearchStep.FORM_ALONE:
                     self._begin_alone(targets)
                     return []
-                case Step.FORM_FIRST:
+                case SearchStep.FORM_FIRST:
                     logger.info(
                         "member.first peers=%s: none has a cluster, so this one forms it", targets
                     )
                     return []
-                case Step.FAIL | Step.TIME_OUT:
+                case SearchStep.FAIL | SearchStep.TIME_OUT:
                     self._check_no_cluster_runs(last_round)
-                    if step is Step.FAIL:
+                    if step is SearchStep.FAIL:
                         raise UnavailableError(f"join_timeout has passed, and {search.failure}")
                     return await self._await_turn(last_round)
-                case Step.REPEAT if now() >= warn_at and any(
+                case SearchStep.REPEAT if now() >= warn_at and any(
                     isinstance(one, CacheError) for one in responses
                 ):
                     warn_at = math.inf

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from cache.cluster.wire.packets import LAG_TENTHS_MAX
+from cache.cluster.membership.packets import LAG_TENTHS_MAX
 
 LAG_WINDOW: Final = 150.0
 """Seconds per window. A stall counts for one to two windows, which amply covers one stall per minute."""

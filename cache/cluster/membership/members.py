@@ -23,7 +23,6 @@ from cache.cluster.ids import (
     Address,
     MemberId,
     member_name,
-    tagged_hostname,
 )
 from cache.cluster.membership.messages import MemberRecord
 
@@ -90,10 +89,6 @@ class Member:
     def is_clone_of(self, other: Member) -> bool:
         """Return whether `other` is a different instance with the same Raft logs."""
         return self.id != other.id and (self.name, self.store) == (other.name, other.store)
-
-    def shares_container_with(self, other: Member) -> bool:
-        """Return whether `other` has the same host, and the same hostname on it."""
-        return self.host == other.host and tagged_hostname(self.tags) == tagged_hostname(other.tags)
 
     @property
     def holds_data(self) -> bool:
@@ -220,15 +215,10 @@ class MemberList:
         return next((m for m in same if m.address != member.address), None)
 
     def neighbours(self, member: Member) -> list[Member]:
-        """Return the other live members on the host of `member`.
-
-        On the local host, return only those in the container of `member`. The local one has none.
-        """
-        if member.host is None or member.shares_container_with(self.local):
+        """Return the other live members on the host of `member`, unless that is the local host."""
+        if member.host in (None, self.local.host):
             return []
-        on_host = [m for m in self._live_others() if m.host == member.host and m.id != member.id]
-        is_remote = member.host != self.local.host
-        return on_host if is_remote else list(filter(member.shares_container_with, on_host))
+        return [m for m in self._live_others() if m.host == member.host and m.id != member.id]
 
     def at(self, address: Address) -> Member | None:
         """Return the live member that listens at `address`, if another one does."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.messages import MemberRecord
-from cache.cluster.wire.packets import Packet, Part
+from cache.cluster.membership.packets import Packet, Part
 
 
 @dataclass(frozen=True, slots=True)

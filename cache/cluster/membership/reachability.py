@@ -16,7 +16,7 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import VISITOR_TAG, Address, MemberId, parse_address
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import CallBack, CalledBack
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 from cache.runtime.asyncio_cleanup import mark_retrieved
 from cache.runtime.logs import GuardedLogger

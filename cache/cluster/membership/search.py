@@ -20,7 +20,7 @@ from typing import Final
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.messages import Looking
-from cache.cluster.wire.registry import Reply
+from cache.cluster.net.messages import Reply
 from cache.errors import CacheError
 
 PRIORITY_PREFIX: Final = " "
@@ -36,7 +36,7 @@ Round = Mapping[Address, Reply | CacheError]
 """Each target's response to a join request."""
 
 
-class Step(Enum):
+class SearchStep(Enum):
     """A node's action after a round in which no member admitted it."""
 
     REPEAT = auto()
@@ -47,10 +47,10 @@ class Step(Enum):
     TIME_OUT = auto()
     """Form a cluster, unless a response shows a running member."""
     FAIL = auto()
-    """Fail the start. `Search.failure` gives the reason."""
+    """Fail the start. `ClusterSearch.failure` gives the reason."""
 
 
-class Search:
+class ClusterSearch:
     """The state of one node's search: its rank, its callers and its last round."""
 
     def __init__(self, member: MemberId, address: Address) -> None:
@@ -60,7 +60,7 @@ class Search:
         self.own_addresses = {address}
         """The addresses and names under which this node has reached itself."""
         self.failure = ""
-        """The reason for `Step.FAIL`, and its remedy."""
+        """The reason for `SearchStep.FAIL`, and its remedy."""
         self._callers: dict[Address, float] = {}
         """The members that have contacted this node, with the instant of each one's latest contact."""
         self._unreached_at: dict[Address, float] = {}
@@ -106,7 +106,7 @@ class Search:
         now: float,
         overdue: float,
         awaits_contact: bool,
-    ) -> Step:
+    ) -> SearchStep:
         """Return the next step.
 
         Args:
@@ -118,7 +118,7 @@ class Search:
         """
         was_first, self._was_first = self._was_first, False
         if self._has_new_caller:
-            return Step.REPEAT
+            return SearchStep.REPEAT
         failed = [target for target, one in responses.items() if not isinstance(one, Looking)]
         silent = [target for target in failed if target not in refused]
         if running := [
@@ -129,16 +129,16 @@ class Search:
         lowest = min(ranks, default=self.rank)
         is_first = not silent and self.rank <= lowest
         if is_first and awaits_contact:
-            return Step.AWAIT_CONTACT
+            return SearchStep.AWAIT_CONTACT
         self._was_first = is_first
         if not silent and not ranks:
-            return Step.FORM_ALONE
+            return SearchStep.FORM_ALONE
         if is_first and was_first:
-            return Step.FORM_FIRST
+            return SearchStep.FORM_FIRST
         must_yield = lowest < self.rank and lowest.startswith(PRIORITY_PREFIX)
-        return Step.TIME_OUT if overdue >= 0 and not must_yield else Step.REPEAT
+        return SearchStep.TIME_OUT if overdue >= 0 and not must_yield else SearchStep.REPEAT
 
-    def _step_for_unreached(self, errors: Round, now: float, overdue: float) -> Step:
+    def _step_for_unreached(self, errors: Round, now: float, overdue: float) -> SearchStep:
         """Fail only for a caller that has called again since its error. Another one may just have stopped."""
         for caller, error in errors.items():
             if self._unreached_at.setdefault(caller, now) < self._callers[caller] and overdue >= 0:
@@ -146,5 +146,5 @@ class Search:
                     f"the member at {caller} contacts this one, but cannot be reached: {error}. Check this"
                     " host's DNS, both firewalls, and that member's `advertise`"
                 )
-                return Step.FAIL
-        return Step.REPEAT
+                return SearchStep.FAIL
+        return SearchStep.REPEAT

@@ -13,14 +13,12 @@ from typing import Final
 
 import msgspec
 
-from cache.cluster.admission.messages import JoinVerdict
 from cache.cluster.config import ClusterConfig
-from cache.cluster.credentials import Credentials
-from cache.cluster.discovery.finder import Finder
-from cache.cluster.discovery.listing import Listing
-from cache.cluster.driver import Driver
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.discovery.finder import Finder
+from cache.cluster.membership.discovery.listing import Listing
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX
+from cache.cluster.membership.join_messages import JoinVerdict
 from cache.cluster.membership.joining import (
     EXCHANGE_TIMEOUT,
     JOIN_SECONDS,
@@ -51,12 +49,13 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
+from cache.cluster.membership.packets import Drop, MemberUpdate, Packet, PacketCodec, Part
 from cache.cluster.membership.swim import Swim
-from cache.cluster.transport.base import Transport
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import Done
-from cache.cluster.wire.packets import Drop, MemberUpdate, Packet, PacketCodec, Part
-from cache.cluster.wire.registry import Reply
+from cache.cluster.net.credentials import Credentials
+from cache.cluster.net.driver import Driver
+from cache.cluster.net.messages import Done, Reply
+from cache.cluster.net.rpc import Peer, RpcEndpoint
+from cache.cluster.net.transport import Transport
 from cache.errors import (
     CacheError,
     RemoteProtocolError,
@@ -381,7 +380,7 @@ class MembershipService:
             case SendPacket(to, parts):
                 local = self.local()
                 packet = Packet(local.id, parts, to_tenths(local.lag))
-                self._transport.send_packet(to, self._codec.seal(packet))
+                self._transport.send_packet(to, self._codec.sign(packet))
             case StreamProbe():
                 self._scope.spawn(self._probe_by_stream(output), name="stream_probe")
             case StartExchange(address):

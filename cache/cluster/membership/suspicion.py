@@ -12,9 +12,7 @@ from typing import Final
 from cache.cluster.ids import MemberId
 
 SUSPICION_MIN: Final = 1.5
-"""Seconds that a suspicion lasts at least, whatever the settings. A stalled owner's entries are read for
-another `STALL_LIMIT`, so its backups must not be promoted before that has passed.
-"""
+"""Seconds that a suspicion lasts at least, so that a short pause never removes a member."""
 
 
 def suspicion_timeout(multiplier: int, member_count: int, probe_interval: float) -> float:

@@ -39,7 +39,15 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
-from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, PacketCodec, Part, Ping, PingRequest
+from cache.cluster.membership.packets import (
+    Ack,
+    MemberUpdate,
+    Nack,
+    PacketCodec,
+    Part,
+    Ping,
+    PingRequest,
+)
 
 JOIN_EXCHANGES: Final = 2
 """Number of members with which a member exchanges its list as soon as it has joined."""
@@ -77,17 +85,12 @@ class Probe:
     relays: dict[MemberId, None] = field(default_factory=dict)
     """The relays of this probe. Only their acks and the target's count."""
     silent_neighbours: dict[MemberId, Member] = field(default_factory=dict)
-    """The other members of the target's host or container, while that is silent."""
+    """The other members of the target's host, while that is silent."""
 
     def note_response(self, member: MemberId) -> None:
-        """Record a response of `member`. If it is a neighbour, its host and container are not silent."""
-        if (responder := self.silent_neighbours.get(member)) is not None:
-            self.silent_neighbours = {
-                one.id: one
-                for one in self.silent_neighbours.values()
-                if one.shares_container_with(self.target)
-                and not one.shares_container_with(responder)
-            }
+        """Record a response of `member`. If it is a neighbour, its host is not silent."""
+        if member in self.silent_neighbours:
+            self.silent_neighbours = {}
 
 
 @dataclass(slots=True)

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from msgspec.msgpack import decode
 
-from cache.features.stores.operations import PENDING, Pending
+from cache.features.stores.operations import PENDING, PendingWrite
 from cache.store.addresses import parts
-from cache.store.counts import Calls, Function, FunctionCalls, calls_in, functions_in
+from cache.store.counts import CallCounts, Function, FunctionCalls, calls_in, functions_in
 from cache.store.eviction import Purge
 from cache.store.hot_keys import Samples, samples_in
 from cache.store.operation import Operation
@@ -34,7 +34,7 @@ class MapCensus:
     """On a member, they include the backups."""
     owned: int = 0
     """The entries without the backups."""
-    calls: Calls = field(default_factory=Calls)
+    calls: CallCounts = field(default_factory=CallCounts)
     queued: int = 0
     """Writes that its database has yet to take."""
     is_failing: bool = False
@@ -105,7 +105,7 @@ class _CountShard(Operation[tuple[Census, bool]], frozen=True):
             name: MapCensus(
                 totals.get(name, Totals()),
                 rows.totals_of(name).entries,
-                calls.get(name, Calls()),
+                calls.get(name, CallCounts()),
                 *(_queue(rows, name) if name in backed else (0, False)),
             )
             for name in {*totals, *calls, *backed}
@@ -118,5 +118,5 @@ class _CountShard(Operation[tuple[Census, bool]], frozen=True):
 
 def _queue(rows: Rows, name: str) -> tuple[int, bool]:
     first = rows.records.due(PENDING + name, math.inf, FAILURE_SAMPLE)
-    is_failing = any(decode(record, type=Pending).failures for _, record in first)
+    is_failing = any(decode(record, type=PendingWrite).failures for _, record in first)
     return rows.records.count(PENDING + name), is_failing

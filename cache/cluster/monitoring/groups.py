@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from cache.cluster.ids import replica_member
-from cache.cluster.monitoring.status import NOT_CREATED, GroupStatus, Json, Picture
+from cache.cluster.monitoring.status import GroupStatus, Json, Picture
 from cache.cluster.monitoring.words import listed, problem
+from cache.cluster.raft.status import NOT_CREATED
 
 BEHIND_MIN: Final = 100
 """A voter is behind if it lacks this many entries. A busy group always has a few under way."""

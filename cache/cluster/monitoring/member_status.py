@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 
 from xxhash import xxh3_64_hexdigest
 
-from cache.cluster.calls.member import MemberBackend
-from cache.cluster.calls.serving import Server
-from cache.cluster.environment import Environment
+from cache.cluster.client.member_backend import MemberBackend
 from cache.cluster.ids import MemberId, member_name
-from cache.cluster.inspection import UNFINISHED, Inspection
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.monitoring.census import Census, MapCensus, take_census
 from cache.cluster.monitoring.entries import EntryFinder, KeyPlace
 from cache.cluster.monitoring.history import EventHistory
+from cache.cluster.monitoring.inspection import UNFINISHED, Inspection
 from cache.cluster.monitoring.meter import Meter
 from cache.cluster.monitoring.readings import COUNTERS
 from cache.cluster.monitoring.status import STEP, ClusterStatus, HostStatus, Readings
@@ -30,15 +27,18 @@ from cache.cluster.monitoring.store_status import (
     store_status,
     workers_of,
 )
+from cache.cluster.net.environment import Environment
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table, version_of
+from cache.cluster.replication.gather import refusal_of
 from cache.cluster.replication.service import Replication
+from cache.cluster.replication.serving import CallServer
 from cache.errors import CacheError, UnavailableError
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
+from cache.runtime.version import __version__
 from cache.store.addresses import partition_of
 from cache.store.policies import HIDDEN
-from cache.upgrades.gather import refusal_of
 
 
 class Monitoring:
@@ -53,7 +53,7 @@ class Monitoring:
         membership: MembershipService,
         placement: Placement,
         replication: Replication,
-        server: Server,
+        server: CallServer,
         backend: MemberBackend,
         inspection: Inspection,
     ) -> None:
@@ -181,7 +181,7 @@ class Monitoring:
             "id": me,
             "now": self._environment.clock.wall(),
             "application": config.cluster_name,
-            "version": sys.modules["cache"].__version__,  # An import would form a circle.
+            "version": __version__,
             "pid": self._environment.pid(),
             "uptime": brief["uptime"],
             "readings": readings,

@@ -21,7 +21,7 @@ from cache.cluster.monitoring.status import (
     Measurements,
     TrendStep,
 )
-from cache.store.hot_keys import Place, Sample, Samples
+from cache.store.hot_keys import Place, ReadSample, Samples
 from cache.values.codec import encode_key
 
 MAPS_MAX: Final = 256
@@ -62,7 +62,7 @@ class Meter:
         self._durations: dict[Kind, list[int]] = {}
         self._seconds: dict[Kind, float] = {}
         self._looks: tuple[_Look, ...] = ()
-        self._turns = Sample().turns
+        self._turns = ReadSample().turns
         self.trends: deque[TrendStep] = deque(maxlen=STEPS)
         """The finished steps, oldest first."""
 

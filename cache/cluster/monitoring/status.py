@@ -32,8 +32,6 @@ STEP: Final = 5
 STEPS: Final = 120
 """Number of steps that are remembered."""
 
-NOT_CREATED: Final = "it is not created yet"
-"""The start of `GroupInfo.waits_for` while callers wait for a group that does not exist."""
 
 Count = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 Seconds = Annotated[float, Meta(ge=0, le=NUMBER_MAX)]

@@ -9,10 +9,10 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
-from cache.cluster.calls.messages import WireKey
-from cache.cluster.calls.serving import Server
 from cache.cluster.monitoring.meter import Kind, Meter
 from cache.cluster.monitoring.status import STEP, STEPS
+from cache.cluster.replication.call_messages import WireKey
+from cache.cluster.replication.serving import CallServer
 from cache.runtime.clock import Clock
 from cache.runtime.scope import Scope
 from cache.store.policies import HIDDEN
@@ -25,7 +25,7 @@ class Stopwatch:
         self,
         meter: Meter,
         look: Callable[[], object],
-        server: Server,
+        server: CallServer,
         clock: Clock,
         scope: Scope,
     ) -> None:

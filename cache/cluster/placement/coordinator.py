@@ -15,23 +15,23 @@ from msgspec.structs import replace
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.net.messages import Reply, Request
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.cluster.placement.messages import (
     Accept,
     Accepted,
     Commit,
+    MemberReport,
     Nudge,
     Prepare,
     Renewed,
     RenewLease,
-    Report,
 )
-from cache.cluster.placement.planning import Plan, Planner
-from cache.cluster.placement.quorum import Refusal, Verdict, judge
+from cache.cluster.placement.planning import Planner, TablePlan
+from cache.cluster.placement.quorum import MayServe, Refusal, judge
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.survey import Survey
 from cache.cluster.placement.table import NONCE_BITS, Table
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CacheError
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.clock import Clock
@@ -165,12 +165,12 @@ class Coordinator:
         asked, aliases = set[Address](), dict[Address, MemberId]()
         wanted = [member.address for member in membership.members()]
         wanted += _addresses(known, is_searching=is_searching)
-        reports: dict[MemberId, Report] = {}
+        reports: dict[MemberId, MemberReport] = {}
         offsets: dict[MemberId, float] = {}
         while new := [one for one in dict.fromkeys(wanted) if one not in asked]:
             asked.update(new)
             for reply, at in (await self._ask(new, message)).values():
-                if isinstance(reply, Report) and self._fits(reply.table):
+                if isinstance(reply, MemberReport) and self._fits(reply.table):
                     member, is_known = reply.entry.id, reply.table_id == message.known
                     reports[member] = replace(reply, table=known) if is_known else reply
                     offsets[member] = reply.now - at
@@ -203,7 +203,7 @@ class Coordinator:
         return table is None or len(table.assignments) == self._config.partition_count
 
     async def _identify(
-        self, reports: Collection[Report], known: Collection[Address]
+        self, reports: Collection[MemberReport], known: Collection[Address]
     ) -> dict[Address, MemberId]:
         """Return who responds at the other listed addresses, which may be further names of a member."""
         own = {address for one in reports for address in one.listing.own}
@@ -212,7 +212,7 @@ class Coordinator:
         replies = await self._ask(unknown, RenewLease(0))
         return {at: one.member for at, (one, _) in replies.items() if isinstance(one, Renewed)}
 
-    async def _accept(self, plan: Plan, addresses: list[Address], offset: float) -> bool:
+    async def _accept(self, plan: TablePlan, addresses: list[Address], offset: float) -> bool:
         """Have all members store a table, and wait until no other can be using a lease."""
 
         async def longest_lease() -> float | None:
@@ -272,7 +272,7 @@ def _addresses(table: Table | None, *, is_searching: bool) -> list[Address]:
     ]
 
 
-def _timekeepers(verdict: Verdict, survey: Survey, me: MemberId) -> Iterable[MemberId]:
+def _timekeepers(verdict: MayServe, survey: Survey, me: MemberId) -> Iterable[MemberId]:
     """Return the members whose time is the cluster's. After a reboot, a store has that of its wall clock."""
     if (base := verdict.base) is None:
         return [me]
@@ -280,7 +280,7 @@ def _timekeepers(verdict: Verdict, survey: Survey, me: MemberId) -> Iterable[Mem
     return voting or [one for one, report in survey.reports.items() if report.table_id == base.id]
 
 
-def _log(table: Table, verdict: Verdict, survey: Survey) -> None:
+def _log(table: Table, verdict: MayServe, survey: Survey) -> None:
     base, kept = (
         verdict.base,
         {table.cluster, table.parent, *(one.cluster for one in verdict.losers)},

@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from cache.cluster.discovery.listing import Listing
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.placement.messages import Commit, Prepare, Report
+from cache.cluster.membership.discovery.listing import CONFIRMED, Listing
+from cache.cluster.placement.messages import Commit, MemberReport, Prepare
 from cache.cluster.placement.table import MemberEntry, Table
-from cache.cluster.placement.timing import CONFIRMED, DRIFT, Timing
+from cache.cluster.placement.timing import DRIFT, Timing
 from cache.cluster.placement.voters import LEASED_VOTERS_MAX, is_quorum
 
 
@@ -60,7 +60,7 @@ class LeaseState:
 
     def prepare(
         self, message: Prepare, entry: MemberEntry, listing: Listing, now: float, cluster_now: float
-    ) -> Report:
+    ) -> MemberReport:
         """Promise if possible, and return this machine's part of a report."""
         ballot = message.version, message.coordinator
         if message.version > self.promised[0] or ballot == self.promised:
@@ -70,7 +70,7 @@ class LeaseState:
         if self.stored is None or any(address in listing.answer for address in listing.own):
             self._listed_at = now
         table_id = self.stored.id if self.stored else 0
-        return Report(
+        return MemberReport(
             entry,
             self.promised,
             table_id,

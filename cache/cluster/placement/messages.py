@@ -11,10 +11,16 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from cache.cluster.discovery.listing import Listing
 from cache.cluster.ids import Address, MemberId
+from cache.cluster.membership.discovery.listing import Listing
+from cache.cluster.net.messages import (
+    InternalRequest,
+    OneWayMessage,
+    Reply,
+    Request,
+    Seconds,
+)
 from cache.cluster.placement.table import MemberEntry, Number, Table, Version
-from cache.cluster.wire.messages import Seconds, WireMessage
 
 Partition = Annotated[int, Meta(ge=0, lt=65_536)]
 Instant = Annotated[float, Meta(ge=-1e12, le=1e12)]
@@ -24,8 +30,8 @@ Wish = Literal["stay", "drain", "resign"]
 """A member that drains hands over its partitions. One that resigns is absent, and will return with them."""
 
 
-class Prepare(WireMessage, frozen=True, tag=30):
-    """Requests a `Report`, and the promise to store no table of a lower version or another coordinator."""
+class Prepare(InternalRequest, frozen=True, tag=30):
+    """Requests a report, and the promise to store no table of a lower version or another coordinator."""
 
     version: Version
     coordinator: MemberId
@@ -33,7 +39,7 @@ class Prepare(WireMessage, frozen=True, tag=30):
     """The id of a table that the report may leave out."""
 
 
-class Report(WireMessage, frozen=True, tag=31):
+class MemberReport(Reply, frozen=True, tag=31):
     """A member's state."""
 
     entry: MemberEntry
@@ -59,21 +65,21 @@ class Report(WireMessage, frozen=True, tag=31):
     healed: tuple[Partition, ...] = ()
 
 
-class Accept(WireMessage, frozen=True, tag=32):
+class Accept(InternalRequest, frozen=True, tag=32):
     """Requests that a member keep a table, and give up what that takes from it. It responds `Accepted`."""
 
     table: Table
     now: Instant
 
 
-class Accepted(WireMessage, frozen=True, tag=33):
+class Accepted(Reply, frozen=True, tag=33):
     """The table is stored."""
 
     lease: Seconds
     """The length of the leases that this member has granted."""
 
 
-class Commit(WireMessage, frozen=True, tag=34):
+class Commit(InternalRequest, frozen=True, tag=34):
     """Ends a round: a table takes effect, or the members learn why their side may not serve."""
 
     version: Version
@@ -82,18 +88,18 @@ class Commit(WireMessage, frozen=True, tag=34):
     refusal: str | None = None
 
 
-class Nudge(WireMessage, frozen=True, tag=35):
+class Nudge(OneWayMessage, frozen=True, tag=35):
     """Asks the coordinator for a round."""
 
 
-class RenewLease(WireMessage, frozen=True, tag=36):
+class RenewLease(InternalRequest, frozen=True, tag=36):
     """Requests a lease. The response is `Renewed`."""
 
     version: Version
     """The version of the table by which the sender serves."""
 
 
-class Renewed(WireMessage, frozen=True, tag=37):
+class Renewed(Reply, frozen=True, tag=37):
     """Whether `member` promises to take no table without the requester for `lease` seconds."""
 
     member: MemberId
@@ -103,7 +109,7 @@ class Renewed(WireMessage, frozen=True, tag=37):
     lease: Seconds
 
 
-class Forget(WireMessage, frozen=True, tag=38):
+class Forget(Request, frozen=True, tag=38):
     """An operator's request to run `Node.forget`. The response is `Done`."""
 
     address: Address

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from cache.cluster.ids import MemberId
 from cache.cluster.placement.assignment import Candidate, assign
-from cache.cluster.placement.messages import Report
-from cache.cluster.placement.quorum import Verdict
+from cache.cluster.placement.messages import MemberReport
+from cache.cluster.placement.quorum import MayServe
 from cache.cluster.placement.survey import Survey
 from cache.cluster.placement.table import (
     Assignment,
@@ -27,7 +27,7 @@ Holders = tuple[MemberId, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class TablePlan:
     """The outcome of a round."""
 
     table: Table
@@ -46,7 +46,7 @@ class Planner:
         self._aim: tuple[object, list[Holders]] = None, []
         self._quiet: object = None
 
-    def plan(self, verdict: Verdict, survey: Survey, table_id: int, now: float) -> Plan:
+    def plan(self, verdict: MayServe, survey: Survey, table_id: int, now: float) -> TablePlan:
         """Return a table with the id `table_id`, or the base if that needs no change.
 
         `now` is the cluster's time.
@@ -55,7 +55,7 @@ class Planner:
         draft = _Draft(base, verdict, survey, table_id, now)
         situation = base.id, tuple(draft.member_entries.values()), draft.awaited, draft.voters
         if situation == self._quiet and not draft.has_news:
-            return Plan(base)
+            return TablePlan(base)
         assignments = draft.assignments()
         # A table that replaces an owner must not wait for the assignment.
         is_urgent = draft.has_lost_member
@@ -72,12 +72,12 @@ class Planner:
         )
         if table == base and not draft.needs_table:
             self._quiet = situation
-            return Plan(base)
+            return TablePlan(base)
         table = replace(table, id=table_id, coordinator=self._me, previous=draft.previous())
         if verdict.base is None or verdict.is_fork:
             origin = {"parent": base.cluster, "forked_at": base.version}
             table = replace(table, cluster=table_id, founded_at=now, **origin)
-        return Plan(table, draft.must_wait(), is_final=not is_urgent)
+        return TablePlan(table, draft.must_wait(), is_final=not is_urgent)
 
     def _targets(
         self,
@@ -101,7 +101,7 @@ class _Draft:
     """A table in the making."""
 
     def __init__(
-        self, base: Table, verdict: Verdict, survey: Survey, table_id: int, now: float
+        self, base: Table, verdict: MayServe, survey: Survey, table_id: int, now: float
     ) -> None:
         self._base, self._verdict, self._survey, self._id = base, verdict, survey, table_id
         self.member_entries: dict[MemberId, MemberEntry] = {}
@@ -167,7 +167,9 @@ class _Draft:
                 self._entry(report, None, None)
         return next_voters(base, self.member_entries.values(), survey)
 
-    def _entry(self, report: Report, earlier: MemberEntry | None, resigns_at: float | None) -> None:
+    def _entry(
+        self, report: MemberReport, earlier: MemberEntry | None, resigns_at: float | None
+    ) -> None:
         entry, absent_at = report.entry, None
         stays = earlier is not None and earlier.id == entry.id and earlier.absent_at is None
         since = earlier.since if earlier and stays else version_of(self._id)

@@ -18,7 +18,7 @@ from cache.cluster.placement.voters import LEASED_VOTERS_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class MayServe:
     """The side may serve."""
 
     base: Table | None
@@ -39,14 +39,14 @@ class Refusal:
     """None while the missing members may only be slow."""
 
 
-def judge(survey: Survey) -> Verdict | Refusal:
+def judge(survey: Survey) -> MayServe | Refusal:
     """Return whether the members of a survey may serve."""
     newest = _newest(survey)
     quorate = [table for table in newest if _has_quorum(table, survey)]
     if not quorate:
         return _without_quorum(newest, survey)
     base = max(quorate, key=lambda table: _rank(table, survey))
-    return Verdict(base, losers=_losers(base, newest, survey))
+    return MayServe(base, losers=_losers(base, newest, survey))
 
 
 def _newest(survey: Survey) -> list[Table]:
@@ -122,7 +122,7 @@ def _is_in_doubt(voter: TableVoter, table: Table, survey: Survey) -> bool:
 # -- without a quorum --------------------------------------------------------------------------
 
 
-def _without_quorum(newest: list[Table], survey: Survey) -> Verdict | Refusal:
+def _without_quorum(newest: list[Table], survey: Survey) -> MayServe | Refusal:
     """Begin a new cluster if no other side can serve, or if `member_quorum` lets all sides."""
     silent = {
         voter.addresses[0]: voter
@@ -141,7 +141,7 @@ def _without_quorum(newest: list[Table], survey: Survey) -> Verdict | Refusal:
     running = [table for table in newest if survey.lets_all_serve and _runs(table, survey)]
     if bases := running or (reduced if keeps else []):
         base = max(bases, key=lambda table: _rank(table, survey))
-        return Verdict(base, is_fork=True, losers=_losers(base, newest, survey))
+        return MayServe(base, is_fork=True, losers=_losers(base, newest, survey))
     may_begin = _may_begin(awaited, survey) and not _may_serve(silent.values(), newest, survey)
     if not (survey.lets_all_serve or reduced or may_begin):
         return Refusal(_why_not(awaited, survey))
@@ -154,7 +154,7 @@ def _without_quorum(newest: list[Table], survey: Survey) -> Verdict | Refusal:
         )
     if any(one.listing.awaits_contact for one in survey.reports.values()):
         return Refusal(None)
-    return Verdict(None, missing=tuple(awaited))
+    return MayServe(None, missing=tuple(awaited))
 
 
 def _is_removed(voter: TableVoter, table: Table, survey: Survey) -> bool:

@@ -16,23 +16,22 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.joining import JOIN_SECONDS
 from cache.cluster.membership.members import MemberState
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.net.messages import Done, Reply
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.cluster.placement.lease_state import LeaseState
 from cache.cluster.placement.messages import (
     Accept,
     Accepted,
     Commit,
+    MemberReport,
     Prepare,
     Renewed,
     RenewLease,
-    Report,
     Wish,
 )
 from cache.cluster.placement.table import Assignment, MemberEntry, Table
 from cache.cluster.placement.timing import Timing
 from cache.cluster.placement.voters import LEASED_VOTERS_MAX
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.messages import Done
-from cache.cluster.wire.registry import Reply
 from cache.errors import NotOwnerError, RemoteProtocolError, UnavailableError
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.clock import Clock
@@ -62,7 +61,7 @@ class Holder(Protocol):
     def on_tick(self, now: float) -> None:
         """Do what is due."""
 
-    def add_news(self, report: Report) -> Report:
+    def add_news(self, report: MemberReport) -> MemberReport:
         """Return a report with the progress of the replicas."""
 
 
@@ -115,13 +114,12 @@ class Placement:
         self.wish: Wish = "stay"
         self._wished_at = math.inf
         self.is_started = False
-        self.has_dumps = False
         self.strays: Callable[[], tuple[tuple[str, int], ...]] = tuple
         self.needs_round_since = math.inf
         self.need = asyncio.Event()
         """Set when `needs_round_since` has changed."""
         self.forgotten: dict[Address, bool] = {}
-        """The addresses that an operator has given up since the last table; see `Report.forgotten`."""
+        """The addresses that an operator has given up since the last table; see `MemberReport.forgotten`."""
         self.starts_until = clock.monotonic() + config.join_timeout
         """Before this instant, a member that has never served is only waiting for the others to start."""
         self._warned: str | None = None
@@ -245,7 +243,6 @@ class Placement:
             replica_count=self._config.replica_count,
             is_kept=kept.is_kept,
             is_draining=self.wish == "drain",
-            has_dumps=self.has_dumps,
             strays=self.strays(),
             stores=tuple(
                 (name, one.read) for name, one in self._config.stores.items() if one is not None

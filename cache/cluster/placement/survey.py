@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from cache.cluster.discovery.listing import Listing
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.placement.messages import Report
+from cache.cluster.membership.discovery.listing import Listing
+from cache.cluster.placement.messages import MemberReport
 from cache.cluster.placement.table import Configuration, MemberEntry, Table, TableVoter
 from cache.cluster.placement.timing import Timing
 
@@ -17,7 +17,7 @@ from cache.cluster.placement.timing import Timing
 class Survey:
     """The reports of one side, and what follows from them about the other members."""
 
-    reports: Mapping[MemberId, Report]
+    reports: Mapping[MemberId, MemberReport]
     """The reports, oldest member first. Each has its table."""
     aliases: Mapping[Address, MemberId] = field(default_factory=dict)
     """The member that has responded at each listed address that nobody advertises."""
@@ -32,12 +32,12 @@ class Survey:
     # -- who has reported ----------------------------------------------------------------------
 
     @cached_property
-    def by_store(self) -> Mapping[str, Report]:
+    def by_store(self) -> Mapping[str, MemberReport]:
         """The reports by the id of their store."""
         return {report.entry.store: report for report in self.reports.values()}
 
     @cached_property
-    def reached(self) -> Mapping[Address, Report]:
+    def reached(self) -> Mapping[Address, MemberReport]:
         """The reports by each address that is known to lead to their member."""
         reports = self.reports
         found = {address: reports[one] for address, one in self.aliases.items() if one in reports}
@@ -45,12 +45,12 @@ class Survey:
             found |= dict.fromkeys((*report.listing.own, report.entry.address), report)
         return found
 
-    def report_of(self, entry: MemberEntry) -> Report | None:
+    def report_of(self, entry: MemberEntry) -> MemberReport | None:
         """Return the report of the very process and store that an entry names."""
         report = self.reports.get(entry.id)
         return report if report is not None and report.entry.store == entry.store else None
 
-    def heir_of(self, store: str, member: MemberId, table: Table) -> Report | None:
+    def heir_of(self, store: str, member: MemberId, table: Table) -> MemberReport | None:
         """Return the report of whoever has a member's store now, if that still belongs to the cluster."""
         if (report := self.by_store.get(store)) is None:
             return None
@@ -58,7 +58,7 @@ class Survey:
             return report if report.entry.id == member else None
         return report if report.table.cluster == table.cluster else None
 
-    def vote_of(self, voter: TableVoter, table: Table) -> Report | None:
+    def vote_of(self, voter: TableVoter, table: Table) -> MemberReport | None:
         """Return a voter's report. A member that has lost its store has lost its promises, and its vote."""
         return self.heir_of(voter.store, voter.member, table)
 

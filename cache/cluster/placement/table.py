@@ -43,8 +43,6 @@ class MemberEntry(Struct, frozen=True, array_like=True):
     """The version from which it has been present without a break."""
     absent_at: float | None = None
     """When a table first went without it, in the cluster's time. None while it is present."""
-    has_dumps: bool = False
-    """Whether it brings the data of an older release; see `cache.upgrades.first_cluster`."""
     stores: tuple[tuple[str, bool], ...] = ()
     """The maps whose `MapStore` it has, each with whether that loads missing keys."""
     backed: tuple[str, ...] = ()

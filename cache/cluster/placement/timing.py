@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from cache.cluster.membership.discovery.listing import CONFIRMED
+
 ABSENCE: Final = 30.0
 """How long a partition, a new copy or a starting member waits for a member that may return."""
 
-CONFIRMED: Final = 20.0
-"""How long a member serves after a round. It stops before its partitions can begin empty elsewhere."""
 
 REMEMBERED: Final = 86_400.0
 """How long a table lists an absent member with a kept store."""

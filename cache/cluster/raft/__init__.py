@@ -1,0 +1,1 @@
+"""Raft: the groups that replicate consistent structures and jobs."""

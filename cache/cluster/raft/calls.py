@@ -5,10 +5,15 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, Protocol
 
-from cache.cluster.raft.messages import Kind
+from cache.cluster.raft.messages import EntryKind
 from cache.cluster.raft.sessions import Effect, StateMachine
 
-CALLABLE: Final = (Kind.COMMAND, Kind.OPEN_SESSION, Kind.CLOSE_SESSION, Kind.KEEP_SESSION)
+CALLABLE: Final = (
+    EntryKind.COMMAND,
+    EntryKind.OPEN_SESSION,
+    EntryKind.CLOSE_SESSION,
+    EntryKind.KEEP_SESSION,
+)
 """The kinds of entries that callers may propose."""
 
 
@@ -28,7 +33,7 @@ class QueryMachine(StateMachine, Protocol):
         ...
 
 
-class Outcome(IntEnum):
+class CallOutcome(IntEnum):
     """The outcome of a call. The numbers are on the wire."""
 
     DONE = 0
@@ -50,9 +55,9 @@ class Outcome(IntEnum):
 
 
 OUTCOMES: Final = {
-    Effect.APPLIED: Outcome.DONE,
-    Effect.REPEATED: Outcome.DONE,
-    Effect.SESSION_UNKNOWN: Outcome.SESSION_UNKNOWN,
-    Effect.DISCARDED: Outcome.DISCARDED,
-    Effect.TOO_MANY_SESSIONS: Outcome.TOO_MANY_SESSIONS,
+    Effect.APPLIED: CallOutcome.DONE,
+    Effect.REPEATED: CallOutcome.DONE,
+    Effect.SESSION_UNKNOWN: CallOutcome.SESSION_UNKNOWN,
+    Effect.DISCARDED: CallOutcome.DISCARDED,
+    Effect.TOO_MANY_SESSIONS: CallOutcome.TOO_MANY_SESSIONS,
 }

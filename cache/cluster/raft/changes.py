@@ -10,7 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum, auto
 
-from cache.cluster.raft.messages import Kind, LogEntry, Members, ReplicaId, Snapshot, decode_members
+from cache.cluster.raft.messages import (
+    Configuration,
+    EntryKind,
+    LogEntry,
+    ReplicaId,
+    Snapshot,
+    decode_members,
+)
 
 
 class VoteResult(Enum):
@@ -21,23 +28,23 @@ class VoteResult(Enum):
     OPEN = auto()
 
 
-def halves(members: Members) -> tuple[tuple[str, ...], ...]:
+def halves(members: Configuration) -> tuple[tuple[str, ...], ...]:
     """Return the sets of voters that each have to agree: one, or two while a change is joint."""
     return (members.voters, members.outgoing) if members.outgoing else (members.voters,)
 
 
-def is_voter(members: Members, replica: str) -> bool:
+def is_voter(members: Configuration, replica: str) -> bool:
     """Return whether a replica votes, in either half."""
     return replica in members.voters or replica in members.outgoing
 
 
-def everyone(members: Members) -> tuple[ReplicaId, ...]:
+def everyone(members: Configuration) -> tuple[ReplicaId, ...]:
     """Return all replicas, each once, voters first."""
     named = dict.fromkeys((*members.voters, *members.outgoing, *members.learners))
     return tuple(ReplicaId(replica) for replica in named)
 
 
-def agreed(members: Members, value_of: Callable[[str], float]) -> float:
+def agreed(members: Configuration, value_of: Callable[[str], float]) -> float:
     """Return the highest value that a majority of each half has reached; minus infinity without voters."""
     return min(_majority(half, value_of) for half in halves(members))
 
@@ -49,7 +56,7 @@ def _majority(voters: tuple[str, ...], value_of: Callable[[str], float]) -> floa
     return values[len(voters) // 2]
 
 
-def quorum(members: Members, rank_of: Callable[[str], tuple[float, float]]) -> set[str]:
+def quorum(members: Configuration, rank_of: Callable[[str], tuple[float, float]]) -> set[str]:
     """Return a majority of each half: the voters with the lowest ranks, and those that tie with them."""
     chosen: set[str] = set()
     for half in halves(members):
@@ -58,7 +65,7 @@ def quorum(members: Members, rank_of: Callable[[str], tuple[float, float]]) -> s
     return chosen
 
 
-def count(members: Members, votes: Mapping[ReplicaId, bool]) -> VoteResult:
+def count(members: Configuration, votes: Mapping[ReplicaId, bool]) -> VoteResult:
     """Return the result of an election with `votes`. Only those of voters count."""
     granted = agreed(members, lambda voter: votes.get(ReplicaId(voter)) is True)
     possible = agreed(members, lambda voter: votes.get(ReplicaId(voter)) is not False)
@@ -67,26 +74,26 @@ def count(members: Members, votes: Mapping[ReplicaId, bool]) -> VoteResult:
     return VoteResult.OPEN if possible == 1 else VoteResult.LOST
 
 
-def joint(now: Members, voters: tuple[str, ...], learners: tuple[str, ...]) -> Members:
+def joint(now: Configuration, voters: tuple[str, ...], learners: tuple[str, ...]) -> Configuration:
     """Return the first step from the configuration `now` to the given one: joint if the voters change."""
     if sorted(now.voters) == sorted(voters):
-        return Members(voters, (), learners)
-    return Members(voters, now.voters, learners)
+        return Configuration(voters, (), learners)
+    return Configuration(voters, now.voters, learners)
 
 
-def settled(members: Members) -> Members:
+def settled(members: Configuration) -> Configuration:
     """Return the configuration that ends the joint configuration `members`."""
-    return Members(members.voters, (), members.learners)
+    return Configuration(members.voters, (), members.learners)
 
 
 class Changes:
     """The history of configurations since the latest snapshot."""
 
     def __init__(self, snapshot: Snapshot) -> None:
-        self._history: list[tuple[int, Members]] = [(snapshot.index, snapshot.members)]
+        self._history: list[tuple[int, Configuration]] = [(snapshot.index, snapshot.members)]
 
     @property
-    def current(self) -> Members:
+    def current(self) -> Configuration:
         """The current configuration: the latest one in the log, committed or not (§6)."""
         return self._history[-1][1]
 
@@ -95,11 +102,11 @@ class Changes:
         """Index of the entry with the current configuration."""
         return self._history[-1][0]
 
-    def at(self, index: int) -> Members:
+    def at(self, index: int) -> Configuration:
         """Return the configuration at `index`."""
         return next(members for since, members in reversed(self._history) if since <= index)
 
-    def since(self, index: int) -> Iterator[Members]:
+    def since(self, index: int) -> Iterator[Configuration]:
         """Yield the configuration at `index` and all later ones."""
         for place, (_, members) in enumerate(self._history):
             if place + 1 == len(self._history) or self._history[place + 1][0] > index:
@@ -107,7 +114,7 @@ class Changes:
 
     def take(self, entry: LogEntry) -> None:
         """Record an appended entry if it is a configuration."""
-        if entry.kind is Kind.MEMBERS:
+        if entry.kind is EntryKind.MEMBERS:
             self._history.append((entry.index, decode_members(entry.data)))
 
     def truncate(self, last: int) -> None:

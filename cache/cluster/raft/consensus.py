@@ -21,7 +21,7 @@ from cache.cluster.raft.changes import Changes, VoteResult
 from cache.cluster.raft.election import Campaign, Election
 from cache.cluster.raft.following import Following
 from cache.cluster.raft.leadership import Leadership
-from cache.cluster.raft.log import Log, size_of
+from cache.cluster.raft.log import RaftLog, size_of
 from cache.cluster.raft.messages import (
     AnyMessage,
     Append,
@@ -40,11 +40,10 @@ from cache.cluster.raft.messages import (
     VoteReply,
 )
 from cache.cluster.raft.outputs import (
-    Apply,
-    Cancel,
+    ApplyEntries,
+    CancelRequest,
     ChangeMembers,
     Event,
-    Failed,
     MakeSnapshot,
     Output,
     Persist,
@@ -54,13 +53,14 @@ from cache.cluster.raft.outputs import (
     ReadReady,
     Reason,
     Received,
+    RequestFailed,
     Role,
     RoleChanged,
     SnapshotMade,
     Transfer,
 )
 from cache.cluster.raft.replica import Replica
-from cache.cluster.raft.status import Status
+from cache.cluster.raft.status import ReplicaStatus
 
 NOTHING: Final = Persist()
 
@@ -82,7 +82,7 @@ class Consensus:
         """The group's time at which the applied state needs an entry; the shell keeps it current."""
         snapshot = persisted.snapshot
         self._replica = Replica(
-            group, me, config, Log(snapshot, persisted.entries), Changes(snapshot), snapshot
+            group, me, config, RaftLog(snapshot, persisted.entries), Changes(snapshot), snapshot
         )
         self._replica.resume(persisted.entries)
         self._log = self._replica.log
@@ -93,7 +93,7 @@ class Consensus:
         self._proposals: dict[int, None] = {}
         self._reads: dict[int, None] = {}
         """The requests that are neither completed nor cancelled."""
-        self._results: list[Failed] = []
+        self._results: list[RequestFailed] = []
         self._snapshot_requested_at = snapshot.index
         self._applied_bytes = 0
         """Bytes of the entries applied since a snapshot was last requested."""
@@ -116,7 +116,7 @@ class Consensus:
             case SnapshotMade(index, data):
                 sending = () if self._leadership is None else self._leadership.snapshots_under_way()
                 self._replica.save(index, data, sending)
-            case Cancel(request):
+            case CancelRequest(request):
                 self._proposals.pop(request, None)
                 self._reads.pop(request, None)
 
@@ -171,10 +171,10 @@ class Consensus:
         """Index of the last entry of the log."""
         return self._log.last_index
 
-    def status(self) -> Status:
+    def status(self) -> ReplicaStatus:
         """Return a replica's state, for its operator."""
         replica, log, election = self._replica, self._log, self._election
-        return Status(
+        return ReplicaStatus(
             group=replica.group,
             replica=replica.me,
             role=election.role,
@@ -216,7 +216,7 @@ class Consensus:
         if self._replica.restore_due:
             outputs.append(self._replica.take_restore())
         if entries := self._log.take_committed():
-            outputs.append(Apply(entries, self._requests_of(entries)))
+            outputs.append(ApplyEntries(entries, self._requests_of(entries)))
             self._applied_bytes += sum(map(size_of, entries))
         if self._leadership is not None:
             for request in self._leadership.take_readable():
@@ -271,7 +271,7 @@ class Consensus:
             self._fail(request, reason)
 
     def _fail(self, request: int, reason: Reason) -> None:
-        self._results.append(Failed(request, reason, self._election.leader))
+        self._results.append(RequestFailed(request, reason, self._election.leader))
 
     # -- messages --------------------------------------------------------------------------------
 

@@ -17,12 +17,12 @@ from typing import IO, Final
 from msgspec.structs import replace
 
 from cache.cluster.config.consistent import ConsistentConfig
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.cluster.raft.directory import MemberDirectory
-from cache.cluster.raft.files import Files
+from cache.cluster.raft.files import ReplicaFiles
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import Chunk, CopyDatabase, DatabasePiece, GroupId
 from cache.cluster.raft.service import ReplicaRunner
-from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CacheError, RemoteProtocolError, StorageError, UnavailableError
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
@@ -97,7 +97,7 @@ class DatabaseCopies:
         self._imports[group.name] = _Import(chunk, task)
 
     async def _import(
-        self, group: HostedGroup, replica: ReplicaRunner, files: Files, chunk: Chunk
+        self, group: HostedGroup, replica: ReplicaRunner, files: ReplicaFiles, chunk: Chunk
     ) -> None:
         try:
             with files.translating():
@@ -113,7 +113,7 @@ class DatabaseCopies:
             if (latest := self._imports[group.name].chunk).snapshot.index <= files.copied:
                 replica.receive(latest)
 
-    async def _fetch_all(self, group: HostedGroup, files: Files, chunk: Chunk) -> int:
+    async def _fetch_all(self, group: HostedGroup, files: ReplicaFiles, chunk: Chunk) -> int:
         """Copy each database that lags; return the index up to which all have the leader's changes."""
         versions, applied = dict(files.versions), INT64_MAX
         while True:
@@ -159,7 +159,7 @@ class DatabaseCopies:
             raise UnavailableError(str(error)) from error
 
     async def _begin_export(
-        self, key: tuple[GroupId, str], files: Files, message: CopyDatabase
+        self, key: tuple[GroupId, str], files: ReplicaFiles, message: CopyDatabase
     ) -> bool:
         for name, version in files.versions.items():
             if version > message.versions.get(name, 0) and (file := files.get(name)) is not None:

@@ -15,9 +15,9 @@ from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.ids import STORE_DIGITS, Address, MemberId, member_name, replica_member
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.net.messages import Reply, Request
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.cluster.raft.messages import ReplicaId
-from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.registry import Reply, Request
 from cache.errors import CacheError
 
 REQUEST_TIMEOUT_MIN: Final = 1.0

@@ -16,7 +16,7 @@ from random import Random
 
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.changes import VoteResult, count, is_voter
-from cache.cluster.raft.log import Log
+from cache.cluster.raft.log import RaftLog
 from cache.cluster.raft.messages import PreVote, PreVoteReply, ReplicaId, Vote, VoteReply
 from cache.cluster.raft.outputs import HardState, Role
 from cache.cluster.raft.replica import Replica
@@ -118,7 +118,7 @@ class Election:
         """Return whether to ignore `request` and its term because of the quiet period (§4.2.3)."""
         return not request.transfer and self.is_quiet(now)
 
-    def would_grant(self, request: PreVote, log: Log, now: float) -> bool:
+    def would_grant(self, request: PreVote, log: RaftLog, now: float) -> bool:
         """Return whether this replica would vote for the sender in the requested term."""
         return (
             request.term > self.term
@@ -126,7 +126,7 @@ class Election:
             and log.is_up_to_date(request.last_index, request.last_term)
         )
 
-    def grant(self, request: Vote, log: Log, now: float) -> bool:
+    def grant(self, request: Vote, log: RaftLog, now: float) -> bool:
         """Vote for the sender if it is eligible; return whether it has the vote. Repeating is harmless."""
         assert request.term == self.term, "terms were compared before"
         free = self.vote in ("", request.sender)

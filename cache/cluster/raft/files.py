@@ -23,8 +23,8 @@ from typing import IO, Final
 import apsw
 from xxhash import xxh3_128_hexdigest
 
-from cache.cluster.environment import Environment
-from cache.cluster.raft.messages import GroupId, ReplicaId, Rows
+from cache.cluster.net.environment import Environment
+from cache.cluster.raft.messages import ChangedRows, GroupId, ReplicaId
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -33,7 +33,7 @@ from cache.errors import (
     StorageFullError,
     StorageMismatchError,
 )
-from cache.runtime.guards import Guard
+from cache.runtime.guards import WalGuard
 from cache.runtime.system.files import (
     FULL_FLUSHES,
     open_file,
@@ -81,7 +81,7 @@ class File:
             raise StorageMismatchError(f"{path} has format {found}; update cachegrid")
         self.version: int = version
         """The index of its last entry."""
-        self._guard = None if path is None else Guard.of(connection)
+        self._guard = None if path is None else WalGuard.of(connection)
 
     def close(self) -> None:
         """Close the connection. Without its guard, it may then empty the write-ahead log."""
@@ -89,7 +89,7 @@ class File:
             self._guard.close()
         self.connection.close()
 
-    def change(self, index: int, rows: Rows) -> None:
+    def change(self, index: int, rows: ChangedRows) -> None:
         """Store the entry at `index`."""
         connection, data = self.connection, rows.data
         with connection:
@@ -131,7 +131,7 @@ class File:
             remove_file(path)
 
 
-class Files:
+class ReplicaFiles:
     """The databases of one log. Its methods raise `StorageError` if the disk fails.
 
     Args:
@@ -168,7 +168,7 @@ class Files:
         return self._open.get(name)
 
     def catch_up(
-        self, changes: Sequence[tuple[int, Rows]], versions: Mapping[str, int], applied: int
+        self, changes: Sequence[tuple[int, ChangedRows]], versions: Mapping[str, int], applied: int
     ) -> None:
         """Store the changes that the files lack, and check that they have reached `versions`."""
         if self._is_closed:
@@ -293,13 +293,13 @@ class Files:
 
 def files_of(
     environment: Environment, data_dir: str | None, group: GroupId, replica: ReplicaId
-) -> Files:
+) -> ReplicaFiles:
     """Return the databases of a log, and delete what earlier logs and unfinished copies have left."""
     if data_dir is None:
-        return Files()
+        return ReplicaFiles()
     if not environment.has_folders:
         images = None if environment.flushed is None else environment.flushed(data_dir)
-        return Files(None, images, f"{replica}/")
+        return ReplicaFiles(None, images, f"{replica}/")
     folder = Path(data_dir, "jobs", group, replica.rpartition("/")[2])
     for other in folder.parent.glob("*"):
         if other != folder:
@@ -307,7 +307,7 @@ def files_of(
     for draft in folder.glob("*.draft*"):
         with suppress(OSError):
             draft.unlink()
-    return Files(folder)
+    return ReplicaFiles(folder)
 
 
 def in_memory(image: bytes) -> apsw.Connection:

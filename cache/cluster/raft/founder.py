@@ -14,8 +14,8 @@ from cache.cluster.raft.directory import MemberDirectory
 from cache.cluster.raft.founding import (
     NO_GROUP,
     Known,
-    Reply,
-    Wait,
+    OfferVerdict,
+    WaitToCreate,
     decide,
     new_uuid,
     time_of_most,
@@ -34,14 +34,14 @@ from cache.cluster.raft.messages import (
 from cache.cluster.raft.voters import VoterCandidate, choose
 from cache.runtime.clock import Clock
 from cache.runtime.logs import GuardedLogger
-from cache.runtime.metrics import Counter
+from cache.runtime.metrics import MetricCounter
 
 logger = GuardedLogger(__name__)
 
 RESERVED_FOR: Final = 3
 """Duration of a member's reservation, in request timeouts."""
 
-Accept = Callable[[HostedGroup, bytes, str, tuple[ReplicaId, ...]], Awaitable[Reply]]
+Accept = Callable[[HostedGroup, bytes, str, tuple[ReplicaId, ...]], Awaitable[OfferVerdict]]
 """Offers a new group to this member."""
 
 
@@ -55,7 +55,7 @@ class Founder:
         clock: Clock,
         rng: Random,
         accept: Accept,
-        foundings: Counter,
+        foundings: MetricCounter,
     ) -> None:
         self._config = config
         self._directory = directory
@@ -65,7 +65,7 @@ class Founder:
         self._foundings = foundings
         """Counts this member's attempts to create a group."""
         self._reserved_for = RESERVED_FOR * directory.timeout
-        self._mistake: Wait | None = None
+        self._mistake: WaitToCreate | None = None
         """The last misconfiguration that was logged."""
 
     def note_obstacle(self, group: HostedGroup) -> bool:
@@ -89,9 +89,9 @@ class Founder:
         }
         decision = decide(self._directory.me, list(present), known, self._config.expected_size)
         wall = time_of_most({one: view.wall for one, view in responses.items() if view.wall})
-        if isinstance(decision, Wait):
+        if isinstance(decision, WaitToCreate):
             self._postpone(group, decision)
-        elif isinstance(wall, Wait):
+        elif isinstance(wall, WaitToCreate):
             self._postpone(group, wall)
         else:
             self._mistake = None
@@ -99,7 +99,7 @@ class Founder:
             chosen = [present[member] for member in decision.members]
             await self._reserve(group, new_uuid(wall, self._rng), chosen)
 
-    def _postpone(self, group: HostedGroup, wait: Wait) -> None:
+    def _postpone(self, group: HostedGroup, wait: WaitToCreate) -> None:
         group.note_delay(wait.reason)
         if wait.is_mistake and wait != self._mistake:
             logger.warning("raft.not_founded group=%s: %s", group.name, wait.reason)
@@ -178,9 +178,9 @@ class Founder:
         member: Member,
         replica: ReplicaId,
         voters: tuple[ReplicaId, ...],
-    ) -> Reply:
+    ) -> OfferVerdict:
         message = OfferGroup(group.name, uuid, replica, list(voters))
         response = await self._directory.request(member, message)
-        if isinstance(response, OfferReply) and response.reply in tuple(Reply):
-            return Reply(response.reply)
-        return Reply.LATER  # The member may have accepted.
+        if isinstance(response, OfferReply) and response.reply in tuple(OfferVerdict):
+            return OfferVerdict(response.reply)
+        return OfferVerdict.LATER  # The member may have accepted.

@@ -10,7 +10,8 @@ instances start before every member knows the first group: five, if three member
 counts as a new instance unless the member has a disk. The leader announces the group to all (`KnowGroup`).
 
 **With disks** the rule is a quorum intersection. A group serves no call until `expected_size` members have
-stored its uuid, whether or not they vote (`Keeper._establish`). A founder needs `expected_size` members that
+stored its uuid, whether or not they vote (`VoterMaintainer._establish`).
+A founder needs `expected_size` members that
 know no group. So at most one group ever serves, in any order of starts and stops, while
 
     members that may vote < members that stored the uuid + expected_size
@@ -78,7 +79,7 @@ def index_offset(uuid: bytes) -> int:
     return int.from_bytes(uuid[:CLOCK_BYTES], "big")
 
 
-class Reply(IntEnum):
+class OfferVerdict(IntEnum):
     """A member's reply to the offer of a group. The numbers are on the wire."""
 
     ACCEPTED = 1
@@ -111,7 +112,7 @@ class Witness:
         if self._reserved == uuid:
             self._reserved = NO_GROUP
 
-    def accept(self, uuid: bytes) -> Reply:
+    def accept(self, uuid: bytes) -> OfferVerdict:
         """Accept a possibly unborn group, but only the one of the latest reservation.
 
         1. A founder reserves b, c and d, and stalls.
@@ -120,7 +121,7 @@ class Witness:
         """
         if self.known == NO_GROUP and self._reserved == uuid:
             self.known = uuid
-        return Reply.ACCEPTED if self.known == uuid else Reply.NEVER
+        return OfferVerdict.ACCEPTED if self.known == uuid else OfferVerdict.NEVER
 
     def learn(self, uuid: bytes) -> bool:
         """Learn of a group that has had a leader; return whether it is now the known group."""
@@ -156,7 +157,7 @@ class Proceed:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class WaitToCreate:
     """The decision not to create the group now."""
 
     reason: str
@@ -164,14 +165,16 @@ class Wait:
     """Whether the cause is a misconfiguration, which only an operator can correct."""
 
 
-def why_not_create(me: MemberId, present: Sequence[MemberId], expected_size: int) -> Wait | None:
+def why_not_create(
+    me: MemberId, present: Sequence[MemberId], expected_size: int
+) -> WaitToCreate | None:
     """Return why this member must not start creating a group; None if it may."""
     if len(present) < expected_size:
-        return Wait(
+        return WaitToCreate(
             f"waits for {expected_size} members, sees {len(present)} (consistent.expected_size)"
         )
     if me != min(present):
-        return Wait(f"waits for {min(present)} to create it")
+        return WaitToCreate(f"waits for {min(present)} to create it")
     return None
 
 
@@ -180,7 +183,7 @@ def decide(
     present: Sequence[MemberId],
     responses: Mapping[MemberId, Known],
     expected_size: int,
-) -> Proceed | Wait:
+) -> Proceed | WaitToCreate:
     """Decide from the members' responses whether to create the group.
 
     Args:
@@ -193,27 +196,27 @@ def decide(
         return wait
     missing = sorted(set(present) - set(responses))
     if missing:
-        return Wait(f"waits for a response from {missing[0]}")
+        return WaitToCreate(f"waits for a response from {missing[0]}")
     for member in sorted(responses):
         response = responses[member]
         if response.uuid != NO_GROUP:
-            return Wait(f"{member} knows a group already")
+            return WaitToCreate(f"{member} knows a group already")
         if response.expected_size != expected_size:
             text = (
                 f"{member} has expected_size={response.expected_size}, this member {expected_size}"
             )
             rule = "they have to be the same, and so have `peers`, from which siblings take it"
-            return Wait(f"{text}; {rule}", is_mistake=True)
+            return WaitToCreate(f"{text}; {rule}", is_mistake=True)
     return Proceed(tuple(sorted(present)[:expected_size]))
 
 
-def time_of_most(walls: Mapping[MemberId, float]) -> float | Wait:
+def time_of_most(walls: Mapping[MemberId, float]) -> float | WaitToCreate:
     """Return the wall time on which most members agree, from which a new group's fencing tokens start."""
     ordered = sorted(walls, key=walls.__getitem__)
     median = walls[ordered[len(ordered) // 2]]  # If a majority agrees, it includes the median.
     if 2 * sum(abs(wall - median) <= CLOCK_TOLERANCE for wall in walls.values()) > len(walls):
         return median
-    return Wait(
+    return WaitToCreate(
         f"the clock of {ordered[-1]} is over {CLOCK_TOLERANCE:g} s ahead of that of {ordered[0]}, so fencing"
         " tokens could go back; set the wrong clock, or start a further member to outvote it",
         is_mistake=True,
@@ -228,9 +231,9 @@ class Birth:
     never: dict[ReplicaId, None] = field(default_factory=dict)
     """The voters that rejected the group permanently."""
 
-    def note_reply(self, voter: ReplicaId, reply: Reply) -> None:
+    def note_reply(self, voter: ReplicaId, reply: OfferVerdict) -> None:
         """Record a voter's reply to the offer."""
-        if reply is Reply.NEVER and voter in self.voters:
+        if reply is OfferVerdict.NEVER and voter in self.voters:
             self.never[voter] = None
 
     @property

@@ -19,11 +19,11 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from cache.cluster.ids import MemberId, member_name, replica_member
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.hosted_group import HostedGroup
 from cache.cluster.raft.messages import DiscardGroup, FindGroup, GroupView
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import IndeterminateError, RejectedError, RemoteProtocolError
 from cache.runtime.logs import GuardedLogger
 

@@ -21,15 +21,17 @@ from cache.cluster.ids import MemberId, replica_member
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import StreamPing
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.net.messages import Reply as WireReply
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.cluster.raft.calls import QueryMachine
 from cache.cluster.raft.changes import everyone, is_voter
 from cache.cluster.raft.copies import DatabaseCopies
 from cache.cluster.raft.directory import MemberDirectory, replica_store
-from cache.cluster.raft.files import Files
+from cache.cluster.raft.files import ReplicaFiles
 from cache.cluster.raft.founder import Founder
-from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, group_count, group_names
+from cache.cluster.raft.founding import NO_GROUP, Birth, OfferVerdict, group_count, group_names
 from cache.cluster.raft.hosted_group import HostContext, HostedGroup
-from cache.cluster.raft.keeper import Keeper
+from cache.cluster.raft.maintainer import VoterMaintainer
 from cache.cluster.raft.messages import (
     AnyMessage,
     CallDatabase,
@@ -57,14 +59,12 @@ from cache.cluster.raft.messages import (
 )
 from cache.cluster.raft.outputs import Persisted
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.waiters import wait_for_event
-from cache.cluster.wire.registry import Reply as WireReply
 from cache.errors import ClosedError, CorruptStorageError, RemoteProtocolError, StorageMismatchError
 from cache.runtime.clock import Clock
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
+from cache.runtime.waiters import wait_for_event
 
 if TYPE_CHECKING:
     from cache.cluster.raft.stored import StoredLogs
@@ -100,7 +100,7 @@ class RaftHost:
         metrics: Metrics,
         scope: Scope,
         make_machine: Callable[[], QueryMachine],
-        make_files: Callable[[GroupId, ReplicaId], Files],
+        make_files: Callable[[GroupId, ReplicaId], ReplicaFiles],
         serve: Callable[[HostedGroup, CallDatabase], Awaitable[bytes]],
         logs: StoredLogs | None = None,
     ) -> None:
@@ -135,7 +135,7 @@ class RaftHost:
         self._copies = DatabaseCopies(self.directory, rpc, config, rng, scope)
         self.groups = {name: HostedGroup(name, context) for name in group_names(config.groups)}
         self._keepers = {
-            name: Keeper(group, config, self.directory, clock, has_disk=self.has_disk)
+            name: VoterMaintainer(group, config, self.directory, clock, has_disk=self.has_disk)
             for name, group in self.groups.items()
         }
         self._wakes = {name: asyncio.Event() for name in self.groups}
@@ -293,11 +293,11 @@ class RaftHost:
 
     async def _accept(
         self, group: HostedGroup, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
-    ) -> Reply:
+    ) -> OfferVerdict:
         """Handle the offer to be an initial voter. The first entry is durable before it is accepted."""
         async with group.changing:
             reply = group.consider_offer(uuid, replica)
-            if reply is Reply.ACCEPTED and group.replica is None:
+            if reply is OfferVerdict.ACCEPTED and group.replica is None:
                 await self._begin(group, bootstrap(voters), Birth(voters))
             return reply
 
@@ -411,7 +411,7 @@ class RaftHost:
         async with group.changing:
             if group.replica is not None or self._closed:
                 return
-            if group.consider_offer(envelope.uuid, envelope.target) is Reply.ACCEPTED:
+            if group.consider_offer(envelope.uuid, envelope.target) is OfferVerdict.ACCEPTED:
                 await self._begin(group, Persisted())
 
     def _notify_gone(self, envelope: RaftEnvelope, peer: Peer) -> None:

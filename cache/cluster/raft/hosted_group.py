@@ -11,18 +11,19 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.raft.calls import CALLABLE, OUTCOMES, Outcome, QueryMachine
+from cache.cluster.net import messages as wire
+from cache.cluster.raft.calls import CALLABLE, OUTCOMES, CallOutcome, QueryMachine
 from cache.cluster.raft.directory import replica_id
-from cache.cluster.raft.files import Files
-from cache.cluster.raft.founding import NO_GROUP, Birth, Reply, Witness, index_offset
+from cache.cluster.raft.files import ReplicaFiles
+from cache.cluster.raft.founding import NO_GROUP, Birth, OfferVerdict, Witness, index_offset
 from cache.cluster.raft.messages import (
     AnyMessage,
     CallDatabase,
     CallGroup,
+    EntryKind,
     GroupId,
     GroupReply,
     GroupView,
-    Kind,
     QueryGroup,
     ReplicaId,
     decode_members,
@@ -30,9 +31,7 @@ from cache.cluster.raft.messages import (
 from cache.cluster.raft.outputs import Persist, Persisted, Role, RoleChanged
 from cache.cluster.raft.service import LogStorage, ReplicaRunner
 from cache.cluster.raft.sessions import AppliedState
-from cache.cluster.raft.status import Status
-from cache.cluster.waiters import TopicWaiters
-from cache.cluster.wire import registry
+from cache.cluster.raft.status import ReplicaStatus
 from cache.errors import (
     ClosedError,
     IndeterminateError,
@@ -43,6 +42,7 @@ from cache.errors import (
 from cache.runtime.clock import Clock
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
+from cache.runtime.waiters import TopicWaiters
 
 if TYPE_CHECKING:
     from cache.cluster.raft.stored import StoredLog
@@ -77,7 +77,7 @@ class HostContext:
     """Wakes a group's maintenance task."""
     on_elected: Callable[[HostedGroup], None]
     """Called when the local replica of a group has become its leader."""
-    make_files: Callable[[GroupId, ReplicaId], Files] = lambda *_: Files()
+    make_files: Callable[[GroupId, ReplicaId], ReplicaFiles] = lambda *_: ReplicaFiles()
     """Returns the unopened databases of a log."""
     serve: Callable[[HostedGroup, CallDatabase], Awaitable[bytes]] | None = None
     """Returns the response to a request for a database, which the local replica leads."""
@@ -88,7 +88,7 @@ class _Flushing:
     """A `LogStorage` that flushes the databases before a snapshot replaces their entries."""
 
     storage: LogStorage
-    files: Files
+    files: ReplicaFiles
 
     async def write(self, group: GroupId, persist: Persist) -> None:
         await self.storage.write(group, persist)
@@ -127,11 +127,11 @@ class HostedGroup:
         self.on_given_up: Callable[[], object] = lambda: None
         """Ends this node's session, before a new group can grant its locks again."""
         self.machine: QueryMachine | None = None
-        self.files = Files()
+        self.files = ReplicaFiles()
         """The databases of the local replica."""
         self._state: AppliedState | None = None
         self._awaiting_leader = TopicWaiters()
-        self._remote_calls: dict[asyncio.Future[registry.Reply], ReplicaId | None] = {}
+        self._remote_calls: dict[asyncio.Future[wire.Reply], ReplicaId | None] = {}
         """Pending remote calls, each with the leader that it was sent to; None for a search."""
         self._held = TopicWaiters()
         self._held_count = 0
@@ -205,7 +205,7 @@ class HostedGroup:
         self.files.close()
         self._held.wake_all()
 
-    def status(self) -> Status | None:
+    def status(self) -> ReplicaStatus | None:
         """Return the status of the local replica; None unless it is running."""
         replica = self.replica
         return None if replica is None or replica.halted is not None else replica.status()
@@ -228,7 +228,7 @@ class HostedGroup:
 
     @property
     def is_established(self) -> bool:
-        """Whether the local replica may serve calls; see `Keeper._establish`."""
+        """Whether the local replica may serve calls; see `VoterMaintainer._establish`."""
         return not self._context.has_disk or self.has_state
 
     @property
@@ -322,7 +322,7 @@ class HostedGroup:
 
     @contextmanager
     def awaiting(
-        self, leader: ReplicaId | None, *calls: asyncio.Future[registry.Reply]
+        self, leader: ReplicaId | None, *calls: asyncio.Future[wire.Reply]
     ) -> Iterator[None]:
         """Fail the remote `calls` as soon as a new leader other than `leader` becomes known.
 
@@ -410,10 +410,10 @@ class HostedGroup:
             wall,
         )
 
-    def consider_offer(self, uuid: bytes, replica: str) -> Reply:
+    def consider_offer(self, uuid: bytes, replica: str) -> OfferVerdict:
         """Accept or reject the offer to be the initial voter `replica` of the group `uuid`."""
         if replica != self.me:
-            return Reply.NEVER
+            return OfferVerdict.NEVER
         return self.witness.accept(uuid)
 
     # -- calls -----------------------------------------------------------------------------------
@@ -422,12 +422,12 @@ class HostedGroup:
         """Return the rejection of a call to the group `uuid`; None if this node serves it."""
         replica = self.replica
         if uuid != self.witness.known:
-            return GroupReply(Outcome.NO_GROUP)
+            return GroupReply(CallOutcome.NO_GROUP)
         if replica is None or replica.halted is not None:
-            return GroupReply(Outcome.NO_GROUP, leader=self.leader or "")
+            return GroupReply(CallOutcome.NO_GROUP, leader=self.leader or "")
         if replica.leader != self.me:
-            return GroupReply(Outcome.NOT_LEADER, leader=replica.leader or "")
-        return None if self.is_established else GroupReply(Outcome.NOT_LEADER)
+            return GroupReply(CallOutcome.NOT_LEADER, leader=replica.leader or "")
+        return None if self.is_established else GroupReply(CallOutcome.NOT_LEADER)
 
     async def call(self, message: CallGroup) -> GroupReply:
         """Propose an entry as the leader; return its outcome.
@@ -447,15 +447,15 @@ class HostedGroup:
             applied = await self.replica.propose(
                 message.data,
                 timeout=message.remaining,
-                kind=Kind(message.kind),
+                kind=EntryKind(message.kind),
                 session=message.session,
                 sequence=message.sequence,
                 finished_through=message.finished_through,
             )
         except (NotLeaderError, ClosedError):
-            return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+            return self._rejection(message.uuid) or GroupReply(CallOutcome.NOT_LEADER)
         except IndeterminateError:
-            return GroupReply(Outcome.UNKNOWN)
+            return GroupReply(CallOutcome.UNKNOWN)
         return GroupReply(OUTCOMES[applied.effect], applied.response)
 
     async def query(self, message: QueryGroup) -> GroupReply:
@@ -473,12 +473,12 @@ class HostedGroup:
         try:
             await replica.read(timeout=message.remaining, lease=message.lease)
         except (NotLeaderError, ClosedError, IndeterminateError):
-            return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+            return self._rejection(message.uuid) or GroupReply(CallOutcome.NOT_LEADER)
         response = machine.query(message.data)
         if response is not None:
-            return GroupReply(Outcome.DONE, response)
+            return GroupReply(CallOutcome.DONE, response)
         if message.wait <= 0:
-            return GroupReply(Outcome.NOTHING)
+            return GroupReply(CallOutcome.NOTHING)
         return await self._hold(message, machine)
 
     async def call_database(self, message: CallDatabase) -> GroupReply:
@@ -493,11 +493,11 @@ class HostedGroup:
         if self._context.serve is None:
             raise RemoteProtocolError("this member keeps no databases")
         try:
-            return GroupReply(Outcome.DONE, await self._context.serve(self, message))
+            return GroupReply(CallOutcome.DONE, await self._context.serve(self, message))
         except (NotLeaderError, ClosedError):
-            return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+            return self._rejection(message.uuid) or GroupReply(CallOutcome.NOT_LEADER)
         except IndeterminateError:
-            return GroupReply(Outcome.UNKNOWN)
+            return GroupReply(CallOutcome.UNKNOWN)
 
     async def await_rows(self, name: str, timeout: float) -> None:
         """Wait until the database `name` changes or the local replica stops leading, at most `timeout`."""
@@ -517,15 +517,15 @@ class HostedGroup:
         try:
             while True:
                 if not self.leads or self.machine is not machine:
-                    return self._rejection(message.uuid) or GroupReply(Outcome.NOT_LEADER)
+                    return self._rejection(message.uuid) or GroupReply(CallOutcome.NOT_LEADER)
                 left = ends_at - self._context.clock.monotonic()
                 if left <= 0 or not await self._held.wait(topic, left):
-                    return GroupReply(Outcome.NOTHING)
+                    return GroupReply(CallOutcome.NOTHING)
                 if (
                     self.machine is machine
                     and (response := machine.query(message.data)) is not None
                 ):
-                    return GroupReply(Outcome.DONE, response)
+                    return GroupReply(CallOutcome.DONE, response)
         finally:
             self._held_count -= 1
 

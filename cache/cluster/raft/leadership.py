@@ -20,17 +20,17 @@ from cache.cluster.raft.messages import (
     AppendReply,
     Chunk,
     ChunkReply,
+    Configuration,
+    EntryKind,
     Heartbeat,
     HeartbeatReply,
-    Kind,
     LogEntry,
-    Members,
     ReplicaId,
     TimeoutNow,
     encode,
 )
 from cache.cluster.raft.outputs import Reason
-from cache.cluster.raft.progress import Progress, State
+from cache.cluster.raft.progress import FollowerProgress, SendMode
 from cache.cluster.raft.replica import Replica
 
 
@@ -57,9 +57,9 @@ class Leadership:
         self._change_request: int | None = None
         self._made: dict[int, Append] = {}
         """Messages of the current flush, by the index of their first entry."""
-        self._followers: dict[str, Progress] = {}
+        self._followers: dict[str, FollowerProgress] = {}
         self._add_followers(replica.log.last_index + 1, now)
-        self.first_index = self.append(LogEntry(0, 0, kind=Kind.NOOP), now)
+        self.first_index = self.append(LogEntry(0, 0, kind=EntryKind.NOOP), now)
         """Index of this term's first entry. Committing it commits all earlier entries (§8)."""
 
     # -- proposals -------------------------------------------------------------------------------
@@ -79,7 +79,7 @@ class Leadership:
     def record_time(self, due_at: float, now: float) -> None:
         """Append an empty entry if the group's time has passed `due_at` but the log's time has not."""
         if self._log.last_time < due_at <= self._time_at(now):
-            self.propose(LogEntry(0, 0, kind=Kind.NOOP), now)
+            self.propose(LogEntry(0, 0, kind=EntryKind.NOOP), now)
 
     def propose(self, entry: LogEntry, now: float, request: int | None = None) -> Reason | None:
         """Append a proposal, or return the reason for rejecting it."""
@@ -118,15 +118,15 @@ class Leadership:
         lag_max = self._replica.config.promotion_lag_max
         return progress is not None and progress.match + lag_max >= self._log.last_index
 
-    def _append_members(self, members: Members, now: float, *, last: bool) -> None:
-        entry = LogEntry(0, 0, kind=Kind.MEMBERS, data=encode(members))
+    def _append_members(self, members: Configuration, now: float, *, last: bool) -> None:
+        entry = LogEntry(0, 0, kind=EntryKind.MEMBERS, data=encode(members))
         self.append(entry, now, self._change_request if last else None)
         self._add_followers(self._log.last_index, now)
 
     def _add_followers(self, next_index: int, now: float) -> None:
         for replica in everyone(self._replica.members):
             if replica != self._replica.me:
-                self._followers.setdefault(replica, Progress(next_index, now, now))
+                self._followers.setdefault(replica, FollowerProgress(next_index, now, now))
 
     def _members_committed(self) -> None:
         """Continue a committed configuration change, even one that an earlier leader began."""
@@ -301,20 +301,20 @@ class Leadership:
         for replica, progress in self._followers.items():
             self._send_entries(ReplicaId(replica), progress)
 
-    def _send_entries(self, to: ReplicaId, progress: Progress) -> None:
+    def _send_entries(self, to: ReplicaId, progress: FollowerProgress) -> None:
         if progress.needs_latest_snapshot(self._log):
             progress.send_snapshot(self._replica.snapshot, self._now)
         match progress.state:
-            case State.SNAPSHOT:
+            case SendMode.SNAPSHOT:
                 self._send_chunk(to, progress)
-            case State.PROBE:
+            case SendMode.PROBE:
                 if not progress.waiting:
                     progress.waiting = True
                     self._send(to, progress, self._append_from(progress.next))
-            case State.REPLICATE:
+            case SendMode.REPLICATE:
                 self._pipeline(to, progress)
 
-    def _pipeline(self, to: ReplicaId, progress: Progress) -> None:
+    def _pipeline(self, to: ReplicaId, progress: FollowerProgress) -> None:
         inflight_max = self._replica.config.inflight_max
         while progress.next <= self._log.last_index and len(progress.inflight) < inflight_max:
             message = self._append_from(progress.next)
@@ -323,7 +323,7 @@ class Leadership:
         if not progress.inflight and self._is_commit_urgent(progress):
             self._send(to, progress, self._append_from(progress.next))
 
-    def _is_commit_urgent(self, progress: Progress) -> bool:
+    def _is_commit_urgent(self, progress: FollowerProgress) -> bool:
         """Return whether a follower needs the commit index before the next entries or heartbeat carry it.
 
         Only the leader responds to calls. But a follower acts on a change of members, and on the first
@@ -335,7 +335,7 @@ class Leadership:
         )
 
     def _append_from(self, start: int) -> Append:
-        """Return the `Append` from `start`. Followers at that index share it, so it is encoded once."""
+        """Return the message from `start`. Followers at that index share it, so it is encoded once."""
         made = self._made.get(start)
         if made is None:
             prev_term = self._log.term_at(start - 1)
@@ -345,12 +345,12 @@ class Leadership:
             self._made[start] = made
         return made
 
-    def _send(self, to: ReplicaId, progress: Progress, message: Append) -> None:
+    def _send(self, to: ReplicaId, progress: FollowerProgress, message: Append) -> None:
         known = message.prev_index + len(message.entries)
         progress.commit_sent = max(progress.commit_sent, min(message.commit, known))
         self._replica.send(to, message)
 
-    def _send_chunk(self, to: ReplicaId, progress: Progress) -> None:
+    def _send_chunk(self, to: ReplicaId, progress: FollowerProgress) -> None:
         snapshot = progress.snapshot
         if progress.waiting or snapshot is None:
             return
@@ -409,7 +409,7 @@ class ReadRounds:
         self._new.clear()
         return self.round
 
-    def take_confirmed(self, members: Members, round_of: Callable[[str], int]) -> list[int]:
+    def take_confirmed(self, members: Configuration, round_of: Callable[[str], int]) -> list[int]:
         """Return the reads whose round a majority has confirmed."""
         confirmed: list[int] = []
         agreed_round = agreed(members, round_of) if self._waiting else 0
@@ -421,7 +421,7 @@ class ReadRounds:
         """Stop serving lease reads in this term."""
         self.lease_broken = True
 
-    def has_lease(self, members: Members, round_of: Callable[[str], int], now: float) -> bool:
+    def has_lease(self, members: Configuration, round_of: Callable[[str], int], now: float) -> bool:
         """Return whether the lease is valid, so that no other leader can exist yet."""
         if self.lease_broken:
             return False

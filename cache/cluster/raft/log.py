@@ -25,7 +25,7 @@ def size_of(entry: LogEntry) -> int:
     return len(entry.data) + ENTRY_BYTES
 
 
-class Log:
+class RaftLog:
     """A replica's entries in memory. `take_unstable` returns those that must be stored."""
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[LogEntry]) -> None:

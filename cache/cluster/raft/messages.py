@@ -1,8 +1,8 @@
 """The messages of Raft groups: typed MessagePack arrays, tags 160 to 189. Pure.
 
-A `WireMessage` travels between nodes. A `Message` travels between replicas, inside a `RaftEnvelope`.
+A `WireMessage` travels between nodes. A `RaftMessage` travels between replicas, inside a `RaftEnvelope`.
 
-Every `Message` names its group, its sender and the sender's term. No message contains a local instant. A
+Every `RaftMessage` names its group, its sender and the sender's term. No message contains a local instant. A
 `round` is a number whose time only the leader knows. The `time` of an entry is the group's own clock, which
 pauses while there is no leader.
 """
@@ -15,7 +15,7 @@ from typing import Final, NewType
 
 import msgspec
 
-from cache.cluster.wire.messages import Seconds, WireMessage, exact_decoder
+from cache.cluster.net.messages import OneWayMessage, Reply, Request, Seconds, exact_decoder
 
 GroupId = NewType("GroupId", str)
 """Names one Raft group; a node holds replicas of many."""
@@ -26,13 +26,13 @@ because it has lost its vote.
 """
 
 
-class Kind(IntEnum):
+class EntryKind(IntEnum):
     """The kind of a log entry. The numbers are on disk and on the wire."""
 
     NOOP = 0
     """An empty entry. A new leader appends one to commit the entries of earlier terms (paper §8)."""
     MEMBERS = 1
-    """A configuration (`Members`). It takes effect as soon as it is in the log (paper §6)."""
+    """A configuration (`Configuration`). It takes effect as soon as it is in the log (paper §6)."""
     COMMAND = 2
     """Bytes for the state machine."""
     OPEN_SESSION = 3
@@ -42,7 +42,7 @@ class Kind(IntEnum):
     KEEP_SESSION = 5
     """A keep-alive, which restarts the time to live of `session`."""
     ROWS = 6
-    """Changed `Rows` of a database. Only a leader proposes them."""
+    """Changed `ChangedRows` of a database. Only a leader proposes them."""
 
 
 class _Value(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -56,7 +56,7 @@ class LogEntry(_Value, frozen=True):
     term: int
     time: float = 0.0
     """Seconds of the group's clock when the leader appended it; never lower than in the entry before."""
-    kind: Kind = Kind.NOOP
+    kind: EntryKind = EntryKind.NOOP
     data: bytes = b""
     session: int = 0
     """The session number; 0 for none, in which case a retried command may take effect twice."""
@@ -66,7 +66,7 @@ class LogEntry(_Value, frozen=True):
     """The client needs no responses up to this sequence number, so the session may discard them."""
 
 
-class Members(_Value, frozen=True):
+class Configuration(_Value, frozen=True):
     """The configuration of a group: its voters and learners. The rules are in `changes.py`.
 
     While `outgoing` is not empty the configuration is *joint*: elections and commits need a majority of
@@ -78,7 +78,7 @@ class Members(_Value, frozen=True):
     learners: tuple[str, ...] = ()
 
 
-class Rows(_Value, frozen=True):
+class ChangedRows(_Value, frozen=True):
     """A part of a change of the database `name`, which takes effect with its last part.
 
     The first change of a database is the image of a SQLite file, and each later one is a patchset.
@@ -99,11 +99,11 @@ class Snapshot(_Value, frozen=True):
     term: int = 0
     time: float = 0.0
     """The group's clock at `index`."""
-    members: Members = Members()
+    members: Configuration = Configuration()
     data: bytes = b""
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class RaftMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Base of all messages."""
 
     group: GroupId
@@ -112,20 +112,20 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     """The sender's term; in a pre-vote and its positive reply, the proposed term."""
 
 
-class PreVote(Message, frozen=True, tag=160):
+class PreVote(RaftMessage, frozen=True, tag=160):
     """Checks whether the receiver would vote for the sender in `term` (dissertation §9.6). No effect."""
 
     last_index: int
     last_term: int
 
 
-class PreVoteReply(Message, frozen=True, tag=161):
+class PreVoteReply(RaftMessage, frozen=True, tag=161):
     """Reply to a `PreVote`."""
 
     granted: bool
 
 
-class Vote(Message, frozen=True, tag=162):
+class Vote(RaftMessage, frozen=True, tag=162):
     """RequestVote (paper §5.2)."""
 
     last_index: int
@@ -134,13 +134,13 @@ class Vote(Message, frozen=True, tag=162):
     """Whether the leader requested this election, so that voters disregard its lease."""
 
 
-class VoteReply(Message, frozen=True, tag=163):
+class VoteReply(RaftMessage, frozen=True, tag=163):
     """Reply to a `Vote`. A granted vote is durable."""
 
     granted: bool
 
 
-class Append(Message, frozen=True, tag=164):
+class Append(RaftMessage, frozen=True, tag=164):
     """AppendEntries (paper §5.3), always with the position before the entries."""
 
     prev_index: int
@@ -149,7 +149,7 @@ class Append(Message, frozen=True, tag=164):
     entries: tuple[LogEntry, ...] = ()
 
 
-class AppendReply(Message, frozen=True, tag=165):
+class AppendReply(RaftMessage, frozen=True, tag=165):
     """Reply to an `Append` or a completed snapshot. The accepted data is durable."""
 
     accepted: bool
@@ -161,7 +161,7 @@ class AppendReply(Message, frozen=True, tag=165):
     """If rejected, the highest term that may match."""
 
 
-class Heartbeat(Message, frozen=True, tag=166):
+class Heartbeat(RaftMessage, frozen=True, tag=166):
     """Asserts leadership. It carries no entries, and followers reply at once."""
 
     commit: int
@@ -171,13 +171,13 @@ class Heartbeat(Message, frozen=True, tag=166):
     """The group's clock, from which the next leader continues."""
 
 
-class HeartbeatReply(Message, frozen=True, tag=167):
+class HeartbeatReply(RaftMessage, frozen=True, tag=167):
     """The sender follows the leader of `term`, and did so after `round` began."""
 
     round: int
 
 
-class Chunk(Message, frozen=True, tag=168):
+class Chunk(RaftMessage, frozen=True, tag=168):
     """A part of a snapshot (InstallSnapshot, paper §7)."""
 
     snapshot: Snapshot
@@ -188,14 +188,14 @@ class Chunk(Message, frozen=True, tag=168):
     data: bytes
 
 
-class ChunkReply(Message, frozen=True, tag=169):
+class ChunkReply(RaftMessage, frozen=True, tag=169):
     """The sender has the first `offset` bytes of the snapshot at `index`."""
 
     index: int
     offset: int
 
 
-class TimeoutNow(Message, frozen=True, tag=170):
+class TimeoutNow(RaftMessage, frozen=True, tag=170):
     """Makes the receiver start an election at once, to transfer leadership (dissertation §3.10)."""
 
 
@@ -216,21 +216,21 @@ AnyMessage = (
 _ENCODER: Final = msgspec.msgpack.Encoder()
 
 
-def encode(value: AnyMessage | Members | LogEntry | Rows | Snapshot) -> bytes:
+def encode(value: AnyMessage | Configuration | LogEntry | ChangedRows | Snapshot) -> bytes:
     """Return the bytes of a message, or of one of its parts."""
     return _ENCODER.encode(value)
 
 
 decode_message: Final[Callable[[bytes], AnyMessage]] = exact_decoder(AnyMessage, "a Raft message")
-decode_members: Final = exact_decoder(Members, "members of a Raft group")
-decode_rows: Final = exact_decoder(Rows, "the rows of a database")
+decode_members: Final = exact_decoder(Configuration, "members of a Raft group")
+decode_rows: Final = exact_decoder(ChangedRows, "the rows of a database")
 """These decode a peer's bytes, or raise `RemoteProtocolError`."""
 
 
 # -- between nodes ---------------------------------------------------------------------------------
 
 
-class FindGroup(WireMessage, frozen=True, tag=177):
+class FindGroup(Request, frozen=True, tag=177):
     """Requests a member's view of a Raft group. The response is `GroupView`."""
 
     group: str
@@ -238,7 +238,7 @@ class FindGroup(WireMessage, frozen=True, tag=177):
     """Whether a caller needs the group, so that it should be created if it does not exist."""
 
 
-class KnowGroup(WireMessage, frozen=True, tag=187):
+class KnowGroup(Request, frozen=True, tag=187):
     """Announces a leader's group, so that the receiver creates no other. The response is `GroupView`."""
 
     group: str
@@ -247,7 +247,7 @@ class KnowGroup(WireMessage, frozen=True, tag=187):
     """Whether the group outlives its processes. The receiver then stores `uuid` before it responds."""
 
 
-class DiscardGroup(WireMessage, frozen=True, tag=188):
+class DiscardGroup(Request, frozen=True, tag=188):
     """Discard a group, because an operator is recovering from quorum loss. The response is `GroupView`."""
 
     group: str
@@ -258,7 +258,7 @@ class DiscardGroup(WireMessage, frozen=True, tag=188):
     """Whether to change nothing. A member that would discard the group responds with an empty uuid."""
 
 
-class GroupView(WireMessage, frozen=True, tag=178):
+class GroupView(Reply, frozen=True, tag=178):
     """A group as one member knows it."""
 
     uuid: bytes
@@ -282,7 +282,7 @@ class GroupView(WireMessage, frozen=True, tag=178):
     """Time of the wall clock of this member's machine, or 0. Fencing tokens of a new group start from it."""
 
 
-class ReserveMember(WireMessage, frozen=True, tag=179):
+class ReserveMember(Request, frozen=True, tag=179):
     """Reserve a member for a new group, or release it with `seconds` 0. The response is `Enlisted`."""
 
     group: str
@@ -290,20 +290,20 @@ class ReserveMember(WireMessage, frozen=True, tag=179):
     seconds: Seconds
 
 
-class EnlistReplica(WireMessage, frozen=True, tag=180):
+class EnlistReplica(Request, frozen=True, tag=180):
     """Leader to member: host a replica and return its name. The response is `Enlisted`."""
 
     group: str
     uuid: bytes
 
 
-class Enlisted(WireMessage, frozen=True, tag=181):
+class Enlisted(Reply, frozen=True, tag=181):
     """The name of the log that this member has, or would have; "" when it does not take part."""
 
     replica: str
 
 
-class OfferGroup(WireMessage, frozen=True, tag=182):
+class OfferGroup(Request, frozen=True, tag=182):
     """Offers a new group to one of its initial voters. The response is `OfferReply`."""
 
     group: str
@@ -313,20 +313,20 @@ class OfferGroup(WireMessage, frozen=True, tag=182):
     voters: list[str]
 
 
-class OfferReply(WireMessage, frozen=True, tag=183):
+class OfferReply(Reply, frozen=True, tag=183):
     """Reply to `OfferGroup`."""
 
     reply: int
     """See `raft/founding.py`."""
 
 
-class CallGroup(WireMessage, frozen=True, tag=184):
+class CallGroup(Request, frozen=True, tag=184):
     """Propose an entry for the log of a group. The response is `GroupReply`."""
 
     group: str
     uuid: bytes
     kind: int
-    """A `Kind`."""
+    """A `EntryKind`."""
     data: bytes
     session: int
     sequence: int
@@ -335,7 +335,7 @@ class CallGroup(WireMessage, frozen=True, tag=184):
     """Seconds that the caller waits."""
 
 
-class QueryGroup(WireMessage, frozen=True, tag=185):
+class QueryGroup(Request, frozen=True, tag=185):
     """Query the state of a group. The response is `GroupReply`."""
 
     group: str
@@ -348,7 +348,7 @@ class QueryGroup(WireMessage, frozen=True, tag=185):
     """Seconds that the caller waits, not counting `wait`."""
 
 
-class CallDatabase(WireMessage, frozen=True, tag=171):
+class CallDatabase(Request, frozen=True, tag=171):
     """A request of `cache.durable` to the leader of a group. The response is `GroupReply`."""
 
     group: str
@@ -364,7 +364,7 @@ class CallDatabase(WireMessage, frozen=True, tag=171):
 GroupRequest = CallGroup | QueryGroup | CallDatabase
 
 
-class CopyDatabase(WireMessage, frozen=True, tag=172):
+class CopyDatabase(Request, frozen=True, tag=172):
     """Read a database that the sender lacks, or continue with it. The response is `DatabasePiece`."""
 
     group: str
@@ -376,7 +376,7 @@ class CopyDatabase(WireMessage, frozen=True, tag=172):
     """The index that each database of the sender has reached."""
 
 
-class DatabasePiece(WireMessage, frozen=True, tag=173):
+class DatabasePiece(Reply, frozen=True, tag=173):
     """Bytes of a database. The name is empty if the caller lacks none."""
 
     applied: int
@@ -386,7 +386,7 @@ class DatabasePiece(WireMessage, frozen=True, tag=173):
     data: bytes = b""
 
 
-class GroupReply(WireMessage, frozen=True, tag=186):
+class GroupReply(Reply, frozen=True, tag=186):
     """Reply to a `GroupRequest`."""
 
     outcome: int
@@ -396,7 +396,7 @@ class GroupReply(WireMessage, frozen=True, tag=186):
     """The leader to contact instead, if known."""
 
 
-class RaftEnvelope(WireMessage, frozen=True, tag=175):
+class RaftEnvelope(OneWayMessage, frozen=True, tag=175):
     """A one-way message from one replica of a Raft group to another."""
 
     uuid: bytes
@@ -404,10 +404,10 @@ class RaftEnvelope(WireMessage, frozen=True, tag=175):
     target: str
     """The receiving replica."""
     body: bytes
-    """An encoded `Message`."""
+    """An encoded `RaftMessage`."""
 
 
-class ReplicaGone(WireMessage, frozen=True, tag=176):
+class ReplicaGone(OneWayMessage, frozen=True, tag=176):
     """One-way report that the sender lacks the addressed replica, although it has that member name."""
 
     uuid: bytes
@@ -417,7 +417,7 @@ class ReplicaGone(WireMessage, frozen=True, tag=176):
     """Whether the replica belongs to another member of the same name, where it may still exist."""
 
 
-class LeaderElected(WireMessage, frozen=True, tag=189):
+class LeaderElected(OneWayMessage, frozen=True, tag=189):
     """One-way notice from a new leader to the members without a replica, which see no election."""
 
     uuid: bytes

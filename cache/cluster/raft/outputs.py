@@ -12,7 +12,7 @@ from enum import Enum
 
 import msgspec
 
-from cache.cluster.raft.messages import AnyMessage, Kind, LogEntry, ReplicaId, Snapshot
+from cache.cluster.raft.messages import AnyMessage, EntryKind, LogEntry, ReplicaId, Snapshot
 
 
 class Role(Enum):
@@ -56,7 +56,7 @@ class Propose(msgspec.Struct, frozen=True, kw_only=True):
     request: int
     """The shell's id of the request, unique for this machine instance."""
     data: bytes = b""
-    kind: Kind = Kind.COMMAND
+    kind: EntryKind = EntryKind.COMMAND
     session: int = 0
     sequence: int = 0
     finished_through: int = 0
@@ -71,7 +71,7 @@ class ReadIndex(msgspec.Struct, frozen=True, kw_only=True):
     clock is off by more than `clock_drift_max`; otherwise clocks play no part."""
 
 
-class Cancel(msgspec.Struct, frozen=True):
+class CancelRequest(msgspec.Struct, frozen=True):
     """The caller stopped waiting for this request, which may still take effect."""
 
     request: int
@@ -101,7 +101,7 @@ class SnapshotMade(msgspec.Struct, frozen=True):
     data: bytes
 
 
-Event = Received | Propose | ReadIndex | Cancel | ChangeMembers | Transfer | SnapshotMade
+Event = Received | Propose | ReadIndex | CancelRequest | ChangeMembers | Transfer | SnapshotMade
 
 
 # -- outputs -------------------------------------------------------------------------------------
@@ -129,20 +129,20 @@ class Persist(msgspec.Struct, frozen=True, kw_only=True):
     """Write these entries, replacing any with the same indexes."""
 
 
-class Send(msgspec.Struct, frozen=True):
+class SendMessage(msgspec.Struct, frozen=True):
     """Send a message, best effort. Loss, duplication and reordering are harmless."""
 
     to: ReplicaId
     message: AnyMessage
 
 
-class Restore(msgspec.Struct, frozen=True):
+class RestoreSnapshot(msgspec.Struct, frozen=True):
     """Replace the applied state by this snapshot."""
 
     snapshot: Snapshot
 
 
-class Apply(msgspec.Struct, frozen=True):
+class ApplyEntries(msgspec.Struct, frozen=True):
     """Apply these committed entries in order. A machine instance emits each index once."""
 
     entries: tuple[LogEntry, ...]
@@ -156,7 +156,7 @@ class ReadReady(msgspec.Struct, frozen=True):
     request: int
 
 
-class Failed(msgspec.Struct, frozen=True):
+class RequestFailed(msgspec.Struct, frozen=True):
     """The request ended without a result."""
 
     request: int
@@ -184,7 +184,16 @@ class RoleChanged(msgspec.Struct, frozen=True):
     """Whether the replica is a voter, rather than a learner or removed."""
 
 
-Output = Persist | Send | Restore | Apply | ReadReady | Failed | MakeSnapshot | RoleChanged
+Output = (
+    Persist
+    | SendMessage
+    | RestoreSnapshot
+    | ApplyEntries
+    | ReadReady
+    | RequestFailed
+    | MakeSnapshot
+    | RoleChanged
+)
 
 
 class Persisted(msgspec.Struct, frozen=True):

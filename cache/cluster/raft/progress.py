@@ -15,11 +15,11 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 
-from cache.cluster.raft.log import Log
+from cache.cluster.raft.log import RaftLog
 from cache.cluster.raft.messages import AppendReply, Snapshot
 
 
-class State(Enum):
+class SendMode(Enum):
     """The mode in which the leader sends to a follower."""
 
     PROBE = "probe"
@@ -28,7 +28,7 @@ class State(Enum):
 
 
 @dataclass(slots=True)
-class Progress:
+class FollowerProgress:
     """The replication progress of one follower."""
 
     next: int
@@ -44,7 +44,7 @@ class Progress:
     round_at: float = 0.0
     """Time of that reply."""
     commit_sent: int = 0
-    state: State = State.PROBE
+    state: SendMode = SendMode.PROBE
     waiting: bool = False
     """Whether a probe or a chunk is in flight."""
     inflight: deque[int] = field(default_factory=deque)
@@ -56,11 +56,11 @@ class Progress:
 
     def probe(self) -> None:
         """Start probing again after the last matching index."""
-        self.state, self.waiting, self.snapshot = State.PROBE, False, None
+        self.state, self.waiting, self.snapshot = SendMode.PROBE, False, None
         self.next = self.match + 1
         self.inflight.clear()
 
-    def needs_latest_snapshot(self, log: Log) -> bool:
+    def needs_latest_snapshot(self, log: RaftLog) -> bool:
         """Return whether `log` has dropped the entries that the follower needs next.
 
         Those follow its own log, or the snapshot being sent. A partly confirmed snapshot is not replaced.
@@ -71,7 +71,7 @@ class Progress:
 
     def send_snapshot(self, snapshot: Snapshot, now: float) -> None:
         """Begin to send a snapshot."""
-        self.state, self.waiting = State.SNAPSHOT, False
+        self.state, self.waiting = SendMode.SNAPSHOT, False
         self.snapshot, self.offset, self.acked_at = snapshot, 0, now
         self.inflight.clear()
 
@@ -82,28 +82,28 @@ class Progress:
         self.inflight.append(last)
         self.next = last + 1
 
-    def accept(self, index: int, log: Log, now: float) -> None:
+    def accept(self, index: int, log: RaftLog, now: float) -> None:
         """Record that the follower's log matches up to `index`."""
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
         self.acked_at = now
         while self.inflight and self.inflight[0] <= self.match:
             self.inflight.popleft()
-        if self.state is State.PROBE or self._is_past_snapshot(log):
+        if self.state is SendMode.PROBE or self._is_past_snapshot(log):
             self.probe()
-            self.state = State.REPLICATE
+            self.state = SendMode.REPLICATE
 
-    def _is_past_snapshot(self, log: Log) -> bool:
+    def _is_past_snapshot(self, log: RaftLog) -> bool:
         """Return whether the snapshot being sent is no longer needed. A newer one may have to follow."""
         if self.snapshot is None:
             return False
         return self.match >= min(self.snapshot.index, log.base_index)
 
-    def on_rejection(self, reply: AppendReply, log: Log) -> None:
+    def on_rejection(self, reply: AppendReply, log: RaftLog) -> None:
         """Lower `next` after a rejected `Append`. Stale rejections are ignored."""
-        if reply.index <= self.match or self.state is State.SNAPSHOT:
+        if reply.index <= self.match or self.state is SendMode.SNAPSHOT:
             return
-        if self.state is State.REPLICATE:
+        if self.state is SendMode.REPLICATE:
             self.probe()
         elif reply.index == self.next - 1:
             common, _ = log.find_conflict(reply.hint_index, reply.hint_term)
@@ -127,11 +127,11 @@ class Progress:
         if round_ > self.round:
             self.round, self.round_at = round_, now
         late = now - self.acked_at >= timeout
-        if self.state is State.PROBE:
+        if self.state is SendMode.PROBE:
             self.waiting = False
-        elif self.state is State.SNAPSHOT and late:
+        elif self.state is SendMode.SNAPSHOT and late:
             self.waiting = False
             self.offset = 0  # The follower replies with its actual offset.
             self.acked_at = now
-        elif self.state is State.REPLICATE and self.inflight and late:
+        elif self.state is SendMode.REPLICATE and self.inflight and late:
             self.probe()

@@ -7,9 +7,16 @@ from dataclasses import dataclass, field
 
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.changes import Changes
-from cache.cluster.raft.log import Log, size_of
-from cache.cluster.raft.messages import AnyMessage, GroupId, LogEntry, Members, ReplicaId, Snapshot
-from cache.cluster.raft.outputs import HardState, Output, Persist, Restore, Send
+from cache.cluster.raft.log import RaftLog, size_of
+from cache.cluster.raft.messages import (
+    AnyMessage,
+    Configuration,
+    GroupId,
+    LogEntry,
+    ReplicaId,
+    Snapshot,
+)
+from cache.cluster.raft.outputs import HardState, Output, Persist, RestoreSnapshot, SendMessage
 
 
 @dataclass(slots=True)
@@ -19,11 +26,11 @@ class Replica:
     group: GroupId
     me: ReplicaId
     config: RaftConfig
-    log: Log
+    log: RaftLog
     changes: Changes
     snapshot: Snapshot
     """The latest snapshot, with its data."""
-    outbox: list[Send] = field(default_factory=list)
+    outbox: list[SendMessage] = field(default_factory=list)
     snapshot_unsaved: bool = False
     restore_due: bool = False
     """Whether the shell has yet to replace the applied state with `snapshot`."""
@@ -31,7 +38,7 @@ class Replica:
     """The term and the group's time of the latest heartbeat received."""
 
     @property
-    def members(self) -> Members:
+    def members(self) -> Configuration:
         """The current configuration."""
         return self.changes.current
 
@@ -59,7 +66,7 @@ class Replica:
 
     def send(self, to: ReplicaId, message: AnyMessage) -> None:
         """Put a message into the outbox."""
-        self.outbox.append(Send(to, message))
+        self.outbox.append(SendMessage(to, message))
 
     def drain_outbox(self, outputs: list[Output]) -> None:
         """Move the messages of the outbox to `outputs`."""
@@ -79,10 +86,10 @@ class Replica:
             entries=entries,
         )
 
-    def take_restore(self) -> Restore:
+    def take_restore(self) -> RestoreSnapshot:
         """Return the output that `restore_due` calls for, and clear that flag."""
         self.restore_due = False
-        return Restore(self.snapshot)
+        return RestoreSnapshot(self.snapshot)
 
     def append(self, entry: LogEntry) -> None:
         """Append a leader's own entry."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from cache.cluster.monitoring.status import NOT_CREATED
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.hosted_group import HostedGroup
-from cache.cluster.raft.status import GroupInfo
+from cache.cluster.raft.status import NOT_CREATED, GroupInfo
 
 
 def explain_outage(host: RaftHost, name: str) -> str:

@@ -1,4 +1,4 @@
-"""`Route`: the way from a caller to the leader of a group, and the route of a member."""
+"""`LeaderRoute`: the way from a caller to the leader of a group, and the route of a member."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from typing import Final, Protocol
 
 from cache.cluster.ids import Address
-from cache.cluster.raft.calls import Outcome
+from cache.cluster.net.rpc import RpcEndpoint
+from cache.cluster.raft.calls import CallOutcome
 from cache.cluster.raft.founding import NO_GROUP
 from cache.cluster.raft.host import RaftHost
 from cache.cluster.raft.messages import (
@@ -21,7 +22,6 @@ from cache.cluster.raft.messages import (
     ReplicaId,
 )
 from cache.cluster.raft.reports import explain_outage
-from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import (
     ClosedError,
     IndeterminateError,
@@ -35,7 +35,7 @@ QUERIED_MAX: Final = 8
 """Number of members that one search for the leader queries."""
 
 
-class Route(Protocol):
+class LeaderRoute(Protocol):
     """Finds the leader of one group, and sends it single attempts. It has no session, and never retries."""
 
     @property
@@ -104,7 +104,7 @@ class LongPolls:
 
 
 class DirectRoute:
-    """The `Route` of a member, which knows the other members and may lead the group itself."""
+    """The `LeaderRoute` of a member, which knows the other members and may lead the group itself."""
 
     def __init__(self, name: str, host: RaftHost, rpc: RpcEndpoint) -> None:
         self._group = host.group(name)
@@ -114,7 +114,7 @@ class DirectRoute:
 
     @property
     def uuid(self) -> bytes:
-        """See `Route`."""
+        """See `LeaderRoute`."""
         return self._group.witness.known
 
     @property
@@ -124,19 +124,19 @@ class DirectRoute:
         return None if leader is None else self._host.directory.address_of(leader)
 
     def on_given_up(self, hook: Callable[[], object]) -> None:
-        """See `Route`."""
+        """See `LeaderRoute`."""
         self._group.on_given_up = hook
 
     def explain_outage(self) -> str:
-        """See `Route`."""
+        """See `LeaderRoute`."""
         return explain_outage(self._host, self._group.name)
 
     async def await_leader(self, timeout: float) -> None:
-        """See `Route`."""
+        """See `LeaderRoute`."""
         await self._group.await_leader(timeout)
 
     async def find(self, timeout: float) -> bool:
-        """See `Route`."""
+        """See `LeaderRoute`."""
         group = self._group
         group.note_local_leader()
         if timeout > 0 and (group.leader is None or self.uuid == NO_GROUP):
@@ -146,18 +146,18 @@ class DirectRoute:
     async def send(
         self, request: GroupRequest, timeout: float, *, follows_hint: bool
     ) -> GroupReply:
-        """See `Route`."""
+        """See `LeaderRoute`."""
         group = self._group
         group.note_local_leader()
         if (leader := group.leader) is None:
-            return GroupReply(Outcome.NOT_LEADER)
+            return GroupReply(CallOutcome.NOT_LEADER)
         try:
             reply = await self._send_to(leader, request, timeout)
         except (IndeterminateError, ClosedError, RejectedError) as error:
             if not isinstance(error, OverloadedError):
                 group.discard_leader(leader)
             raise
-        if reply.outcome in (Outcome.NOT_LEADER, Outcome.NO_GROUP):
+        if reply.outcome in (CallOutcome.NOT_LEADER, CallOutcome.NO_GROUP):
             group.discard_leader(leader)
             if follows_hint and reply.leader and reply.leader != leader:
                 group.redirect(ReplicaId(reply.leader))

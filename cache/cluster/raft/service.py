@@ -17,15 +17,14 @@ from typing import Final, Protocol, assert_never
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.config.raft import RaftConfig
-from cache.cluster.driver import Driver
+from cache.cluster.net.driver import Driver
 from cache.cluster.raft.consensus import Consensus
-from cache.cluster.raft.messages import AnyMessage, GroupId, Kind, ReplicaId
+from cache.cluster.raft.messages import AnyMessage, EntryKind, GroupId, ReplicaId
 from cache.cluster.raft.outputs import (
-    Apply,
-    Cancel,
+    ApplyEntries,
+    CancelRequest,
     ChangeMembers,
     Event,
-    Failed,
     MakeSnapshot,
     Output,
     Persist,
@@ -35,14 +34,15 @@ from cache.cluster.raft.outputs import (
     ReadReady,
     Reason,
     Received,
-    Restore,
+    RequestFailed,
+    RestoreSnapshot,
     RoleChanged,
-    Send,
+    SendMessage,
     SnapshotMade,
     Transfer,
 )
-from cache.cluster.raft.sessions import Applied, AppliedState, Effect
-from cache.cluster.raft.status import Status
+from cache.cluster.raft.sessions import AppliedEntry, AppliedState, Effect
+from cache.cluster.raft.status import ReplicaStatus
 from cache.errors import (
     CacheError,
     ClosedError,
@@ -119,7 +119,7 @@ class ReplicaRunner:
         self._on_role = on_role
         self._on_applied = on_applied
         self._scope = scope
-        self._requests: dict[int, asyncio.Future[Applied]] = {}
+        self._requests: dict[int, asyncio.Future[AppliedEntry]] = {}
         self._ids = itertools.count(1)
         self._queue: deque[Output] = deque()
         self._writing = False
@@ -172,7 +172,7 @@ class ReplicaRunner:
         """Index of the last entry of the log."""
         return self._machine.last_index
 
-    def status(self) -> Status:
+    def status(self) -> ReplicaStatus:
         """Return the state of this replica."""
         return self._machine.status()
 
@@ -191,11 +191,11 @@ class ReplicaRunner:
         data: bytes,
         *,
         timeout: float,
-        kind: Kind = Kind.COMMAND,
+        kind: EntryKind = EntryKind.COMMAND,
         session: int = 0,
         sequence: int = 0,
         finished_through: int = 0,
-    ) -> Applied:
+    ) -> AppliedEntry:
         """Commit an entry; return the result of applying it. Leader only.
 
         Raises:
@@ -246,11 +246,11 @@ class ReplicaRunner:
         event: Propose | ReadIndex | ChangeMembers,
         timeout: float,
         timed_out: type[CacheError],
-    ) -> Applied:
+    ) -> AppliedEntry:
         if self.halted is not None:
             raise ClosedError(f"group {self.group}: this replica stopped: {self.halted}")
         request = event.request
-        future: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[AppliedEntry] = asyncio.get_running_loop().create_future()
         self._requests[request] = future
 
         # A plain timer, because `asyncio.wait` and `asyncio.timeout` cost several times as much.
@@ -266,7 +266,7 @@ class ReplicaRunner:
         finally:
             timer.cancel()
             if self._requests.pop(request, None) is not None:
-                self._driver.post(Cancel(request))
+                self._driver.post(CancelRequest(request))
 
     # -- outputs ---------------------------------------------------------------------------------
 
@@ -312,15 +312,15 @@ class ReplicaRunner:
 
     def _perform(self, output: Output) -> None:
         match output:
-            case Send(to, message):
+            case SendMessage(to, message):
                 self._send(to, message)
-            case Apply():
+            case ApplyEntries():
                 self._apply(output)
             case ReadReady(request):
-                self._resolve(request, Applied(Effect.APPLIED))
-            case Failed(request, reason, leader):
+                self._resolve(request, AppliedEntry(Effect.APPLIED))
+            case RequestFailed(request, reason, leader):
                 self._fail(request, _error_of(self.group, reason, leader))
-            case Restore(snapshot):
+            case RestoreSnapshot(snapshot):
                 self._state.restore(snapshot.data)
                 self._notify_applied()
             case MakeSnapshot(index):
@@ -354,7 +354,7 @@ class ReplicaRunner:
             self._snapshot_task.cancel()
             self._snapshot_task = None
 
-    def _apply(self, output: Apply) -> None:
+    def _apply(self, output: ApplyEntries) -> None:
         for entry in output.entries:
             applied = self._state.apply(entry)
             if entry.index in output.requests:
@@ -369,7 +369,7 @@ class ReplicaRunner:
             except StorageError as error:
                 self.halt(error)
 
-    def _resolve(self, request: int, applied: Applied) -> None:
+    def _resolve(self, request: int, applied: AppliedEntry) -> None:
         future = self._requests.pop(request, None)
         if future is not None and not future.done():
             future.set_result(applied)

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from cache.cluster.raft.messages import Kind, LogEntry, Rows, decode_rows
+from cache.cluster.raft.messages import ChangedRows, EntryKind, LogEntry, decode_rows
 
 SESSIONS_MAX: Final = 100_000
 """Limit of open sessions in one group. Further ones are rejected."""
@@ -80,7 +80,7 @@ class Effect(Enum):
     """Not applied: no further session can be opened."""
 
 
-class Applied(msgspec.Struct, frozen=True):
+class AppliedEntry(msgspec.Struct, frozen=True):
     """The outcome and response of an applied entry."""
 
     effect: Effect
@@ -121,7 +121,7 @@ class AppliedState:
         """Whether a session, a command or a snapshot was applied."""
         self.versions: dict[str, int] = {}
         """The index of the last change of each database. Their rows are in files, see `files.py`."""
-        self._rows: list[tuple[int, Rows]] = []
+        self._rows: list[tuple[int, ChangedRows]] = []
         self._machine = machine
         self._index_offset = index_offset
         self._sessions: dict[int, _Session] = {}
@@ -138,40 +138,40 @@ class AppliedState:
         """The group's time before which nothing expires. From then on the log needs an entry."""
         return min(self._none_ends_before, self._machine.due_at)
 
-    def apply(self, entry: LogEntry) -> Applied:
+    def apply(self, entry: LogEntry) -> AppliedEntry:
         """Apply one committed entry."""
         assert entry.index > self.index, "an entry is applied once"
         self.index = entry.index
         self._end_sessions(entry)
         if entry.time >= self._machine.due_at:
             self._machine.expire(index=self._index_offset + entry.index, time=entry.time)
-        self.is_used = self.is_used or entry.kind not in (Kind.NOOP, Kind.MEMBERS)
+        self.is_used = self.is_used or entry.kind not in (EntryKind.NOOP, EntryKind.MEMBERS)
         match entry.kind:
-            case Kind.COMMAND:
+            case EntryKind.COMMAND:
                 return self._command(entry)
-            case Kind.OPEN_SESSION:
+            case EntryKind.OPEN_SESSION:
                 return self._open(entry)
-            case Kind.CLOSE_SESSION:
+            case EntryKind.CLOSE_SESSION:
                 return self._close(entry)
-            case Kind.KEEP_SESSION:
+            case EntryKind.KEEP_SESSION:
                 return self._keep(entry)
-            case Kind.ROWS:
+            case EntryKind.ROWS:
                 return self._change_rows(entry)
-            case Kind.NOOP | Kind.MEMBERS:
-                return Applied(Effect.APPLIED)
+            case EntryKind.NOOP | EntryKind.MEMBERS:
+                return AppliedEntry(Effect.APPLIED)
 
-    def take_rows(self) -> list[tuple[int, Rows]]:
+    def take_rows(self) -> list[tuple[int, ChangedRows]]:
         """Return the changes of databases since the last call, each with its index."""
         rows, self._rows = self._rows, []
         return rows
 
-    def _change_rows(self, entry: LogEntry) -> Applied:
+    def _change_rows(self, entry: LogEntry) -> AppliedEntry:
         rows = decode_rows(entry.data)
         if rows.base != self.versions.get(rows.name, 0):
-            return Applied(Effect.DISCARDED)
+            return AppliedEntry(Effect.DISCARDED)
         self.versions[rows.name] = entry.index
         self._rows.append((entry.index, rows))
-        return Applied(Effect.APPLIED, str(entry.index).encode())
+        return AppliedEntry(Effect.APPLIED, str(entry.index).encode())
 
     def snapshot(self) -> bytes:
         """Return sessions and state; equal on all replicas that applied the same entries."""
@@ -217,44 +217,44 @@ class AppliedState:
         index = self._index_offset + entry.index
         self._machine.session_ended(number, index=index, time=entry.time)
 
-    def _open(self, entry: LogEntry) -> Applied:
+    def _open(self, entry: LogEntry) -> AppliedEntry:
         if len(self._sessions) >= SESSIONS_MAX:
-            return Applied(Effect.TOO_MANY_SESSIONS)
+            return AppliedEntry(Effect.TOO_MANY_SESSIONS)
         lifetime = _read_lifetime(entry.data)
         self._sessions[entry.index] = _Session(lifetime, entry.time + lifetime)
         self._none_ends_before = min(self._none_ends_before, entry.time + lifetime)
-        return Applied(Effect.APPLIED, str(entry.index).encode())
+        return AppliedEntry(Effect.APPLIED, str(entry.index).encode())
 
-    def _close(self, entry: LogEntry) -> Applied:
+    def _close(self, entry: LogEntry) -> AppliedEntry:
         if entry.session not in self._sessions:
-            return Applied(Effect.SESSION_UNKNOWN)
+            return AppliedEntry(Effect.SESSION_UNKNOWN)
         self._end(entry.session, entry)
-        return Applied(Effect.APPLIED)
+        return AppliedEntry(Effect.APPLIED)
 
-    def _keep(self, entry: LogEntry) -> Applied:
+    def _keep(self, entry: LogEntry) -> AppliedEntry:
         session = self._sessions.get(entry.session)
         if session is None:
-            return Applied(Effect.SESSION_UNKNOWN)
+            return AppliedEntry(Effect.SESSION_UNKNOWN)
         session.ends_at = entry.time + session.lifetime
-        return Applied(Effect.APPLIED)
+        return AppliedEntry(Effect.APPLIED)
 
     # -- commands --------------------------------------------------------------------------------
 
-    def _command(self, entry: LogEntry) -> Applied:
+    def _command(self, entry: LogEntry) -> AppliedEntry:
         if entry.session == 0:
-            return Applied(Effect.APPLIED, self._run(entry))
+            return AppliedEntry(Effect.APPLIED, self._run(entry))
         session = self._sessions.get(entry.session)
         if session is None:
-            return Applied(Effect.SESSION_UNKNOWN)
+            return AppliedEntry(Effect.SESSION_UNKNOWN)
         session.ends_at = entry.time + session.lifetime
         if entry.sequence in session.responses:
-            return Applied(Effect.REPEATED, session.responses[entry.sequence])
+            return AppliedEntry(Effect.REPEATED, session.responses[entry.sequence])
         if entry.sequence <= session.finished_through:
-            return Applied(Effect.DISCARDED)
+            return AppliedEntry(Effect.DISCARDED)
         response = self._run(entry)
         session.responses[entry.sequence] = response
         self._discard_responses(session, entry.finished_through)
-        return Applied(Effect.APPLIED, response)
+        return AppliedEntry(Effect.APPLIED, response)
 
     def _run(self, entry: LogEntry) -> bytes:
         index = self._index_offset + entry.index

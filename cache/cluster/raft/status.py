@@ -4,9 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
-from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, ReplicaId, encode
+from cache.cluster.raft.messages import (
+    Configuration,
+    EntryKind,
+    GroupId,
+    LogEntry,
+    ReplicaId,
+    encode,
+)
 from cache.cluster.raft.outputs import HardState, Persisted, Role
+
+NOT_CREATED: Final = "it is not created yet"
+"""The start of `GroupInfo.waits_for` while callers wait for a group that does not exist."""
 
 
 def bootstrap(voters: tuple[str, ...]) -> Persisted:
@@ -14,12 +25,14 @@ def bootstrap(voters: tuple[str, ...]) -> Persisted:
 
     The configuration is an ordinary entry, so that replicas that join later find it in the log.
     """
-    first = LogEntry(1, 1, kind=Kind.MEMBERS, data=encode(Members(tuple(sorted(voters)))))
+    first = LogEntry(
+        1, 1, kind=EntryKind.MEMBERS, data=encode(Configuration(tuple(sorted(voters))))
+    )
     return Persisted(HardState(term=1), entries=(first,))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Status:
+class ReplicaStatus:
     """The role, configuration and log positions of one replica."""
 
     group: GroupId
@@ -27,7 +40,7 @@ class Status:
     role: Role
     term: int
     leader: ReplicaId | None
-    members: Members
+    members: Configuration
     commit: int
     applied: int
     first_index: int

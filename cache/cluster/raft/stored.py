@@ -1,4 +1,4 @@
-"""Keeps the logs of replicas in a `Storage`: writes each `Persist` as one commit, and loads `Persisted`.
+"""Keeps the logs of replicas in a storage: writes each `Persist` as one commit, and loads `Persisted`.
 
 | part of a replica | in the store |
 | --- | --- |
@@ -26,10 +26,17 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Snapshot, decode_members, encode
+from cache.cluster.raft.messages import (
+    EntryKind,
+    GroupId,
+    LogEntry,
+    Snapshot,
+    decode_members,
+    encode,
+)
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
-from cache.cluster.storage import base as store
-from cache.cluster.storage.base import GroupState, Storage, Write
+from cache.cluster.raft.storage import base as store
+from cache.cluster.raft.storage.base import GroupState, MemberStorage, Write
 from cache.errors import CorruptStorageError, OverloadedError, StorageMismatchError
 
 T = TypeVar("T")
@@ -68,7 +75,7 @@ class StoredLogs:
     stops, every call raises its error.
     """
 
-    def __init__(self, storage: Storage, *, chunk_bytes: int = CHUNK_BYTES) -> None:
+    def __init__(self, storage: MemberStorage, *, chunk_bytes: int = CHUNK_BYTES) -> None:
         self._storage = storage
         self._chunk_bytes = chunk_bytes
         self._known: set[GroupId] = set()
@@ -123,7 +130,7 @@ class StoredLogs:
         which = msgspec.msgpack.encode((FORMAT, log_id, uuid))
         name = group.encode()
         await self._persist(
-            group, whole, [store.Put(NAMESPACE, name, which), store.Put(*LATEST, name)]
+            group, whole, [store.PutValue(NAMESPACE, name, which), store.PutValue(*LATEST, name)]
         )
         self._known.add(group)
 
@@ -137,7 +144,7 @@ class StoredLogs:
         """Record that the group `uuid` exists; return when that is durable."""
         if await self.former_uuid(group) != uuid:
             name = group.encode()
-            await self._commit(store.Put(FORMER, name, uuid), store.Put(*LATEST, name))
+            await self._commit(store.PutValue(FORMER, name, uuid), store.PutValue(*LATEST, name))
 
     async def latest_group(self) -> str:
         """Return the name of the group that was created or remembered last; empty if there is none."""
@@ -168,7 +175,7 @@ class StoredLogs:
         self._known.discard(group)
         self._ahead.pop(group, None)
         values = (store.Delete(space, group.encode()) for space in (NAMESPACE, SOLE_VOTERS))
-        await self._commit(store.Forget(group), *values)
+        await self._commit(store.RemoveGroup(group), *values)
 
     async def write(self, group: GroupId, persist: Persist) -> None:
         """See `LogStorage.write`.
@@ -194,7 +201,7 @@ class StoredLogs:
     async def _persist(self, group: GroupId, persist: Persist, beside: list[Write]) -> None:
         writes = [*beside, *_track_sole_voter(group, persist)]
         if (hard := persist.hard_state) is not None:
-            writes.append(store.SetHardState(group, store.HardState(hard.term, hard.vote)))
+            writes.append(store.SetHardState(group, store.StoredHardState(hard.term, hard.vote)))
         if (snapshot := persist.snapshot) is not None:
             writes.append(await self._write_snapshot(group, snapshot))
         writes += await self._plan_log(group, persist)
@@ -207,7 +214,7 @@ class StoredLogs:
         if data is not snapshot.data:
             count = await self._write_chunks(group, snapshot.index, snapshot.term, snapshot.data)
         rest = encode(msgspec.structs.replace(snapshot, data=b""))
-        finished = store.Snapshot(snapshot.index, snapshot.term, count, rest)
+        finished = store.StoredSnapshot(snapshot.index, snapshot.term, count, rest)
         return store.FinishSnapshot(group, finished)
 
     async def _write_chunks(self, group: GroupId, index: int, term: int, data: bytes) -> int:
@@ -239,7 +246,9 @@ class StoredLogs:
                 writes.append(store.Compact(group, first - 1, await self._term(group, first - 1)))
         if new:
             writes.append(
-                store.Append(group, [store.Entry(e.index, e.term, encode(e)) for e in new])
+                store.AppendToLog(
+                    group, [store.StoredLogEntry(e.index, e.term, encode(e)) for e in new]
+                )
             )
         return writes
 
@@ -262,7 +271,7 @@ class StoredLogs:
 
     # -- reading ---------------------------------------------------------------------------------
 
-    async def _load_snapshot(self, group: GroupId, kept: store.Snapshot | None) -> Snapshot:
+    async def _load_snapshot(self, group: GroupId, kept: store.StoredSnapshot | None) -> Snapshot:
         if kept is None:
             return Snapshot()
         chunks = [await self._storage.chunk(group, number) for number in range(kept.chunk_count)]
@@ -284,7 +293,7 @@ class StoredLogs:
 
 def _track_sole_voter(group: GroupId, persist: Persist) -> Iterator[Write]:
     """Yield the write that updates `SOLE_VOTERS`, if `persist` has a new configuration."""
-    changes = [entry for entry in persist.entries if entry.kind is Kind.MEMBERS]
+    changes = [entry for entry in persist.entries if entry.kind is EntryKind.MEMBERS]
     if changes:
         members = decode_members(changes[-1].data)
     elif persist.snapshot is not None and persist.delete_above == persist.snapshot.index:
@@ -294,7 +303,7 @@ def _track_sole_voter(group: GroupId, persist: Persist) -> Iterator[Write]:
     # New voters are known to have the log only after the joint configuration.
     voters = members.outgoing or members.voters
     if len(voters) == 1:
-        yield store.Put(SOLE_VOTERS, group.encode(), voters[0].encode())
+        yield store.PutValue(SOLE_VOTERS, group.encode(), voters[0].encode())
     else:
         yield store.Delete(SOLE_VOTERS, group.encode())
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from cache.cluster.ids import MemberId
+from cache.cluster.net.messages import exact_decoder
+from cache.cluster.net.rpc import Peer
 from cache.cluster.placement.service import Placement
 from cache.cluster.replication.messages import (
     Copy,
     Item,
-    Open,
+    OpenStream,
     Piece,
     Position,
     Record,
@@ -15,8 +17,6 @@ from cache.cluster.replication.messages import (
     Replicated,
 )
 from cache.cluster.replication.replicas import PartitionCopy, Replicas
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import exact_decoder
 from cache.errors import NotOwnerError, RemoteProtocolError
 from cache.store.changes import KEYS, SWEEP, Change, absence_of, mark_of
 
@@ -82,7 +82,7 @@ class Backup:
                 replica = self._accept(item, owner)
                 if replica is None:
                     refused.append(item.partition)
-                elif isinstance(item, Open):
+                elif isinstance(item, OpenStream):
                     opened[item.partition] = replica.history.position, replica.history.floor
                 else:
                     touched[item.partition] = replica
@@ -104,7 +104,7 @@ class Backup:
         replica = self._replicas.held.get(item.partition)
         if replica is None:
             return None
-        if isinstance(item, Open):
+        if isinstance(item, OpenStream):
             table, coming = (
                 self._placement.lease_state.effective,
                 self._placement.lease_state.stored,

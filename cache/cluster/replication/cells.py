@@ -18,9 +18,9 @@ LEASES: Final = "leases-1-"
 
 SIZE: Final = 64 + 33 * SLOTS
 
-COUNT, EFFECTIVE, USED, VOIDS_SEEN, PROMISED = range(5)
+COUNT, EFFECTIVE, VOIDS_SEEN, PROMISED = 0, 1, 3, 4
 """Indexes of `Cells.numbers`: the number of partitions, the id of the last table that took effect,
-`MemberStore.is_used`, the count of lost files that the member knows of, and `MemberStore.promised`."""
+the count of lost files that the member knows of, and `MemberStore.promised`."""
 
 
 class Cells:

@@ -15,10 +15,13 @@ from typing import Final
 from msgspec.msgpack import encode
 
 from cache.cluster.ids import Address
+from cache.cluster.net.callbacks import Receiver
+from cache.cluster.net.messages import Reply
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.cluster.replication.messages import (
     Copy,
     Item,
-    Open,
+    OpenStream,
     Piece,
     Position,
     Record,
@@ -27,9 +30,6 @@ from cache.cluster.replication.messages import (
 )
 from cache.cluster.replication.owned import BackupLink
 from cache.cluster.replication.replicas import Replicas
-from cache.cluster.transport.callbacks import Receiver
-from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 from cache.store.changes import KEYS
 
@@ -132,7 +132,7 @@ class BackupFeed:
             return
         if self._new and self._retry is None:
             self._queue += [
-                (link, Open(link.owned.partition, link.owned.assignment.epoch))
+                (link, OpenStream(link.owned.partition, link.owned.assignment.epoch))
                 for link in self._new
             ]
             self._new.clear()
@@ -238,7 +238,7 @@ class BackupFeed:
                 if link.is_complete:
                     link.acked = item.number
                     link.owned.advance()
-            elif isinstance(item, Open):
+            elif isinstance(item, OpenStream):
                 has_caught_up |= self._on_opened(link, *reply.opened[item.partition])
             elif item.snapshot is not None:
                 has_caught_up |= _complete(link, item.snapshot.number)

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import structs
 
 from cache.cluster.ids import Address
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Healing
 from cache.cluster.replication.messages import Reconcile, Written
@@ -20,7 +21,6 @@ from cache.cluster.replication.owned import OwnedPartition
 from cache.cluster.replication.owner import Owner
 from cache.cluster.replication.replicas import Replicas
 from cache.cluster.replication.rows import NoteGap, shard_at
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
 from cache.errors import CacheError, NotOwnerError, RemoteProtocolError
 from cache.features.stores.operations import PENDING, Adopt
 from cache.runtime.logs import GuardedLogger

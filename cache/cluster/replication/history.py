@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from cache.cluster.placement.table import version_of
-from cache.cluster.replication.messages import Call, LogSnapshot, Position, Replies
+from cache.cluster.replication.messages import LogSnapshot, Position, Replies, WriteId
 from cache.store.changes import Change, Mark, mark_of
 
 EMPTY: Final[Position] = 0, 0
@@ -143,7 +143,7 @@ class History:
         """Return the result of a write that it `knows`, or None if that is gone."""
         return self._callers[caller].results.get(number)
 
-    def remember(self, call: Call, result: bytes, now: float) -> None:
+    def remember(self, call: WriteId, result: bytes, now: float) -> None:
         """Keep a result, and drop those that their caller has received."""
         known = self._callers.get(call.caller)
         if known is None:

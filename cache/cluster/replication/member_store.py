@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from cache.cluster.placement.table import Table
-from cache.cluster.replication.cells import COUNT, EFFECTIVE, PROMISED, USED, VOIDS_SEEN, Cells
+from cache.cluster.replication.cells import COUNT, EFFECTIVE, PROMISED, VOIDS_SEEN, Cells
 from cache.errors import OverloadedError
 from cache.features.drivers import sleep
 from cache.runtime.clock import Clock
@@ -86,7 +86,6 @@ class MemberStore:
         self._life = rng.getrandbits(48)
         self._marks = 0, 0
         self._table: Table | None = None
-        self._awaits_dumps = False
 
     def serve(
         self,
@@ -96,11 +95,6 @@ class MemberStore:
     ) -> None:
         """Take the `Holdings` of a member. The store opens before that exists, and may outlive it."""
         self.owned, self.is_present, self.has_copies = owned, is_present, has_copies
-
-    @property
-    def is_used(self) -> bool:
-        """Whether a caller's write has reached this store, or an import of dumps has ended."""
-        return bool(self.cells.numbers[USED])
 
     @property
     def promised(self) -> int:
@@ -117,20 +111,9 @@ class MemberStore:
         numbers = self.store.files.header.numbers
         return (numbers[LIFE], numbers[VOIDS]) == self._marks
 
-    @property
-    def is_held(self) -> bool:
-        """Whether callers must wait, because a member may still import dumps."""
-        return self._awaits_dumps and not self.is_used
-
-    def mark_used(self) -> None:
-        """Note that dumps come too late from now on."""
-        self.cells.numbers[USED] = 1
-
     def before_change(self, partition: int) -> None:
         """Note that a partition's rows are about to run ahead of its log."""
         self.cells.readable[partition], self.cells.doubts[partition] = 0.0, 1
-        if not self._awaits_dumps:
-            self.mark_used()
 
     def forked(self) -> None:
         """Do nothing, because a node refuses all calls in a child."""
@@ -198,7 +181,6 @@ class MemberStore:
     def keep(self, table: Table) -> None:
         """Store a table. It needs no flush, because a store is dropped at a reboot unless it was sealed."""
         self._table = table
-        self._awaits_dumps = any(entry.has_dumps for entry in table.present.values())
         if (life := self.store.files.life) is not None:
             draft = life.folder / "table-new"
             remove_table(life.folder)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from cache.cluster.net.messages import InternalRequest, Reply, WireMessage
 from cache.cluster.placement.messages import Instant, Partition
 from cache.cluster.placement.table import Number, Version
-from cache.cluster.wire.messages import WireMessage
 from cache.store.changes import Change, LogChange, Mark, RecordChange
 
 Position = tuple[int, Number]
 """The epoch and the number of a replica's last record."""
 
 
-class Call(WireMessage, frozen=True):
+class WriteId(WireMessage, frozen=True):
     """The identity of a write. All its attempts share it (Lee et al., "RIFL", 2015)."""
 
     caller: Number
@@ -40,7 +40,7 @@ class LogSnapshot(WireMessage, frozen=True):
     replies_since: Instant
 
 
-class Open(WireMessage, frozen=True, tag=0):
+class OpenStream(WireMessage, frozen=True, tag=0):
     """The sender owns a partition. The replica states its position, and takes records from nobody else."""
 
     partition: Partition
@@ -54,7 +54,7 @@ class Record(WireMessage, frozen=True, tag=1):
     epoch: Number
     number: Number
     changes: list[Change]
-    call: Call | None = None
+    call: WriteId | None = None
     result: bytes = b""
 
 
@@ -71,10 +71,10 @@ class Copy(WireMessage, frozen=True, tag=2):
     """In the first step of a whole copy: the Redis databases that it will name."""
 
 
-Item = Open | Record | Copy
+Item = OpenStream | Record | Copy
 
 
-class Replicate(WireMessage, frozen=True, tag=64):
+class Replicate(InternalRequest, frozen=True, tag=64):
     """The next items of a stream. The response, `Replicated`, acknowledges them all."""
 
     number: Number
@@ -83,7 +83,7 @@ class Replicate(WireMessage, frozen=True, tag=64):
     items: list[Item]
 
 
-class Piece(WireMessage, frozen=True, tag=40):
+class Piece(InternalRequest, frozen=True, tag=40):
     """The next bytes of items that are too many or too large for one `Replicate`."""
 
     number: Number
@@ -93,15 +93,15 @@ class Piece(WireMessage, frozen=True, tag=40):
     has_more: bool
 
 
-class Replicated(WireMessage, frozen=True, tag=41):
+class Replicated(Reply, frozen=True, tag=41):
     """The items are stored, except those of the `refused` partitions."""
 
     opened: dict[Partition, tuple[Position, Number]] = {}  # noqa: RUF012
-    """For each `Open`: the replica's position, and the number after which it knows its log."""
+    """For each `OpenStream`: the replica's position, and the number after which it knows its log."""
     refused: tuple[Partition, ...] = ()
 
 
-class Reconcile(WireMessage, frozen=True, tag=42):
+class Reconcile(InternalRequest, frozen=True, tag=42):
     """Requests the keys that a smaller cluster has written. The response is `Written`."""
 
     partition: Partition
@@ -112,7 +112,7 @@ class Reconcile(WireMessage, frozen=True, tag=42):
     """How many of them the sender has."""
 
 
-class Written(WireMessage, frozen=True, tag=43):
+class Written(Reply, frozen=True, tag=43):
     """Some of those keys."""
 
     entries: list[Mark]

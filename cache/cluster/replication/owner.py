@@ -11,18 +11,18 @@ from msgspec.msgpack import encode
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import MemberId
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Assignment, Table
 from cache.cluster.placement.timing import DRIFT
 from cache.cluster.replication.feed import BackupFeed
 from cache.cluster.replication.history import UNKNOWN
-from cache.cluster.replication.messages import Call, Record
+from cache.cluster.replication.messages import Record, WriteId
 from cache.cluster.replication.owned import BackupLink, OwnedPartition
 from cache.cluster.replication.quorums import lacking_quorum
 from cache.cluster.replication.readers import Readers
 from cache.cluster.replication.replicas import Replicas
 from cache.cluster.replication.rows import EndLoads, by_shard
-from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CodecError
 from cache.features.entries.operations import Edits, Put, Remove
 from cache.store.addresses import SLOT_SHIFT, spans_of
@@ -71,7 +71,7 @@ class Owner:
     # -- writes --------------------------------------------------------------------------------
 
     def run(
-        self, operation: Operation[Any], owned: OwnedPartition, caller: int, call: Call | None
+        self, operation: Operation[Any], owned: OwnedPartition, caller: int, call: WriteId | None
     ) -> bytes:
         """Run a caller's operation, and return its encoded result. `flush` then sends the records.
 
@@ -86,7 +86,7 @@ class Owner:
         return result
 
     def run_together(
-        self, edits: Mapping[OwnedPartition, tuple[Put | Remove, Call]], caller: int
+        self, edits: Mapping[OwnedPartition, tuple[Put | Remove, WriteId]], caller: int
     ) -> list[bytes]:
         """Like `run`, for edits of one shard, in one transaction. Each has a partition to itself."""
         self._member_store.caller, operations = caller, [one for one, _ in edits.values()]
@@ -114,7 +114,6 @@ class Owner:
 
     def note_sweep(self, owned: OwnedPartition, name: str) -> None:
         """Log that a map was swept. Once in an epoch is enough, because each split begins a new one."""
-        self._member_store.mark_used()
         sweep = Sweep(name, b"", spans_of(owned.partition, self._member_store.count)[0][0])
         if not owned.history.has_in_epoch(mark_of(sweep), owned.assignment.epoch):
             self._append(owned, [sweep], None, b"")
@@ -124,7 +123,7 @@ class Owner:
         self._log({})
         self.flush()
 
-    def _log(self, calls: Mapping[OwnedPartition, tuple[Call, bytes]]) -> None:
+    def _log(self, calls: Mapping[OwnedPartition, tuple[WriteId, bytes]]) -> None:
         files, count = self._store.files, self._member_store.count
         changes, files.committed = files.committed, []
         records: dict[int, list[Change]] = {}
@@ -135,7 +134,7 @@ class Owner:
                 self._append(owned, some, *calls.get(owned, (None, b"")))
 
     def _append(
-        self, owned: OwnedPartition, changes: list[Change], call: Call | None, result: bytes
+        self, owned: OwnedPartition, changes: list[Change], call: WriteId | None, result: bytes
     ) -> None:
         epoch, readers, size = owned.assignment.epoch, self._readers, len(result)
         number = owned.history.append(epoch, changes)

@@ -6,8 +6,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from cache.cluster.net.messages import Reply, Request, Seconds
 from cache.cluster.placement.table import Number
-from cache.cluster.wire.messages import Seconds, WireMessage
 from cache.store.header import READ_SLOTS, SHARD_STAMPS
 
 MEMBER_BITS: Final = 56
@@ -24,7 +24,7 @@ Slot = Annotated[int, Meta(ge=0, lt=READ_SLOTS)]
 Stamp = Annotated[int, Meta(ge=0, lt=SHARD_STAMPS)]
 
 
-class OpenReads(WireMessage, frozen=True, tag=60):
+class OpenReads(Request, frozen=True, tag=60):
     """Begins a session. The response is `ReadsGranted`, or `Done` if the owner grants no lease now."""
 
     session: Number
@@ -33,7 +33,7 @@ class OpenReads(WireMessage, frozen=True, tag=60):
     """A member's table. A client has None, and no write waits for it."""
 
 
-class RenewReads(WireMessage, frozen=True, tag=61):
+class RenewReads(Request, frozen=True, tag=61):
     """Confirms the last `ReadsGranted`, and requests the next. `Done` in its place ends the session.
 
     A member's request waits until there are invalidations, or for a third of a lease.
@@ -44,13 +44,13 @@ class RenewReads(WireMessage, frozen=True, tag=61):
     """The slots of copies that were read. They count for the owner's eviction."""
 
 
-class CloseReads(WireMessage, frozen=True, tag=62):
+class CloseReads(Request, frozen=True, tag=62):
     """Says that a session's copies are no longer read, so that no write waits for the end of its lease."""
 
     session: Number
 
 
-class ReadsGranted(WireMessage, frozen=True, tag=63):
+class ReadsGranted(Reply, frozen=True, tag=63):
     """A lease for all copies of the session, except those under some stamps."""
 
     seconds: Seconds

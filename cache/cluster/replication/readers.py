@@ -13,13 +13,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from cache.cluster.ids import MemberId
+from cache.cluster.net.callbacks import Postponed
+from cache.cluster.net.messages import Done, Reply
+from cache.cluster.net.rpc import Peer
 from cache.cluster.placement.service import Placement
 from cache.cluster.replication.owned import OwnedPartition
 from cache.cluster.replication.read_messages import CloseReads, OpenReads, ReadsGranted, RenewReads
-from cache.cluster.transport.callbacks import Postponed
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import Done
-from cache.cluster.wire.registry import Reply
 from cache.errors import RemoteProtocolError
 from cache.runtime.metrics import Metrics
 from cache.runtime.system.files import private_memory

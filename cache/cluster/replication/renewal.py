@@ -12,6 +12,9 @@ from random import Random
 from typing import Any, Final
 
 from cache.cluster.ids import MemberId
+from cache.cluster.net.callbacks import Postponed, Receiver
+from cache.cluster.net.messages import Reply
+from cache.cluster.net.rpc import Peer, RpcEndpoint
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table
 from cache.cluster.placement.timing import DRIFT
@@ -25,9 +28,6 @@ from cache.cluster.replication.read_messages import (
     ReadsGranted,
     RenewReads,
 )
-from cache.cluster.transport.callbacks import Postponed, Receiver
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.wire.registry import Reply
 from cache.errors import CacheError
 
 IDLE_SECONDS: Final = 30.0

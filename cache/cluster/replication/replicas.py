@@ -14,7 +14,7 @@ from cache.cluster.replication.rows import (
     CountShares,
     DropRows,
     ExportRows,
-    ListRows,
+    ListRowNames,
     TakeRows,
     WeighMap,
     by_shard,
@@ -150,7 +150,9 @@ class Replicas:
     def marks(self, partition: int, *, is_brief: bool = False) -> list[Mark]:
         """Return the names of a partition's rows. With `is_brief`, one stands for a Redis database."""
         shards = by_shard([partition], self.member_store.count)
-        return [mark for at, _ in shards for mark in self.run(ListRows(at, partition, is_brief))]
+        return [
+            mark for at, _ in shards for mark in self.run(ListRowNames(at, partition, is_brief))
+        ]
 
     def database_bytes(self) -> Counter[int]:
         """Return the size of the Redis databases in each partition that has any."""

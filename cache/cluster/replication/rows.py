@@ -42,7 +42,7 @@ class TakeRows(Operation[bool], frozen=True):
         return True
 
 
-class ListRows(Operation[list[Mark]], frozen=True):
+class ListRowNames(Operation[list[Mark]], frozen=True):
     """Returns the names of a partition's rows."""
 
     partition: int

@@ -12,8 +12,9 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from cache.cluster.config import ClusterConfig
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.cluster.placement.budgets import Sizes, budget_of, full_partitions, sizes_to_state
-from cache.cluster.placement.messages import Report
+from cache.cluster.placement.messages import MemberReport
 from cache.cluster.placement.service import Placement
 from cache.cluster.placement.table import Table
 from cache.cluster.replication.backup import Backup
@@ -24,7 +25,6 @@ from cache.cluster.replication.owner import Owner
 from cache.cluster.replication.readers import Readers
 from cache.cluster.replication.renewal import Renewal
 from cache.cluster.replication.replicas import Replicas
-from cache.cluster.transport.rpc import RpcEndpoint
 from cache.errors import CacheError
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
@@ -218,7 +218,7 @@ class Replication:
         for listener in self._listeners:
             listener(now)
 
-    def add_news(self, report: Report) -> Report:
+    def add_news(self, report: MemberReport) -> MemberReport:
         """Return a report with the progress of the replicas."""
         owner = self.owner
         self._measure_databases()

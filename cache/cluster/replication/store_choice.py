@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.environment import Environment
+from cache.cluster.net.environment import Environment
 from cache.cluster.replication.member_store import MemberStore
 from cache.errors import ConfigError
 from cache.runtime.system.locks import lock_file, open_folder, unlock_file

@@ -13,7 +13,7 @@ import msgspec
 
 from cache.durable.app import App
 from cache.durable.supervisor.loading import load
-from cache.durable.supervisor.messages import Leaving, Settings
+from cache.durable.supervisor.messages import Leaving, WorkerSettings
 from cache.durable.supervisor.monitor import BEAT_INTERVAL, Monitor
 from cache.durable.sync import SyncApp
 from cache.errors import CacheError
@@ -31,7 +31,7 @@ STOPS: Final = (signal.SIGTERM, signal.SIGINT)
 def main(encoded_settings: str, parent: str) -> None:
     """Work for the supervisor. `parent` is the argument of `join_parent`."""
     link = join_parent(parent)
-    settings = msgspec.json.decode(encoded_settings, type=Settings)
+    settings = msgspec.json.decode(encoded_settings, type=WorkerSettings)
     monitor = Monitor(link, settings.memory_bytes_max)
     app = load(settings)
     app._monitor, app._start_thread = monitor, monitor.start_thread

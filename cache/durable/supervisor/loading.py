@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from cache.durable.app import App
 from cache.durable.bridge import Bridge
-from cache.durable.supervisor.messages import Settings
+from cache.durable.supervisor.messages import WorkerSettings
 from cache.durable.sync import SyncApp
 from cache.errors import ConfigError
 from cache.runtime.background import IS_INSPECTED
@@ -19,7 +19,7 @@ from cache.runtime.background import IS_INSPECTED
 LOG_FORMAT: Final = "%(asctime)s %(levelname)s [%(process)d] %(name)s %(message)s"
 
 
-def load(settings: Settings) -> App:
+def load(settings: WorkerSettings) -> App:
     """Return the app, which is not running even if its module starts it. Log to stderr unless it logs."""
     previous = IS_INSPECTED.set(True)
     try:

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 import msgspec
 
-from cache.durable.data.kills import Culprit
+from cache.database.jobs.kills import Culprit
 from cache.values.options import MEMORY
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The options of the command."""
 
     loader: str

@@ -18,10 +18,10 @@ from typing import BinaryIO, Final
 
 import msgspec
 
+from cache.database.jobs.claims import Room
+from cache.database.jobs.kills import Culprit
+from cache.database.jobs.rows import Lane
 from cache.durable.catalog import TaskSpec
-from cache.durable.data.claims import Room
-from cache.durable.data.kills import Culprit
-from cache.durable.data.rows import Lane
 from cache.durable.supervisor.messages import Armed, Beat, Disarmed, Joining, Report
 from cache.durable.worker.stacks import OWN_FILES
 from cache.durable.worker.threads import start_thread

@@ -1,4 +1,4 @@
-"""`Process`: the supervisor's handle of one child, with all that the child has reported."""
+"""`WorkerProcess`: the supervisor's handle of one child, with all that the child has reported."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cache.durable.supervisor.messages import (
     Leaving,
     Report,
     Retiring,
-    Settings,
+    WorkerSettings,
 )
 from cache.runtime.system.processes import Child
 
@@ -36,10 +36,10 @@ GAP_MAX: Final = 0.25
 _REPORTS: Final = msgspec.json.Decoder(Report)
 
 
-class Process:
+class WorkerProcess:
     """A new interpreter, which inherits no thread, lock or connection."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: WorkerSettings) -> None:
         self.worker: str | None = None
         """Its name in the database, once its app has started."""
         self.armed: dict[int, Armed] = {}

@@ -15,17 +15,17 @@ from contextlib import closing, suppress
 from random import Random
 from typing import Final, TypeVar
 
+from cache.database.jobs.kills import Culprit, Executing, RemoveKilled
+from cache.database.jobs.members import DrainWorker, Interrupted, RemoveWorker
+from cache.database.jobs.operation import Operation
+from cache.database.jobs.rows import lane_of
+from cache.database.jobs.values import Failure
+from cache.database.memory import InMemory
 from cache.durable.app import App
 from cache.durable.bridge import Bridge
-from cache.durable.data.kills import Culprit, Executing, RemoveKilled
-from cache.durable.data.members import Drain, Interrupted, Remove
-from cache.durable.data.operation import Operation
-from cache.durable.data.rows import lane_of
-from cache.durable.databases.memory import InMemory
 from cache.durable.supervisor.loading import load
-from cache.durable.supervisor.messages import Settings
-from cache.durable.supervisor.process import Process
-from cache.durable.values import Failure
+from cache.durable.supervisor.messages import WorkerSettings
+from cache.durable.supervisor.process import WorkerProcess
 from cache.errors import CacheError, ConfigError
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.retries import Backoff
@@ -67,7 +67,7 @@ class Cause(enum.Enum):
     SHUTDOWN = enum.auto()
 
 
-def supervise(settings: Settings) -> int:
+def supervise(settings: WorkerSettings) -> int:
     """Run the workers until a signal; return the exit code. Only the main thread may call this.
 
     Raises:
@@ -86,7 +86,7 @@ def supervise(settings: Settings) -> int:
 class Supervisor:
     """Watches each child from a thread of its own."""
 
-    def __init__(self, app: App, jobs: Bridge, settings: Settings) -> None:
+    def __init__(self, app: App, jobs: Bridge, settings: WorkerSettings) -> None:
         self._app, self._jobs, self._settings = app, jobs, settings
         self._permits = threading.Semaphore(settings.processes)
         """One for each child that claims runs. A child that retires passes its own on."""
@@ -134,7 +134,7 @@ class Supervisor:
         crashes = failed_starts = 0
         self._permits.acquire()
         while not self._stopping.wait(CRASH_LOOP.pause(crashes - 1) if crashes > 1 else 0):
-            began_at, child, has_retired = time.monotonic(), Process(self._settings), False
+            began_at, child, has_retired = time.monotonic(), WorkerProcess(self._settings), False
             try:
                 if (cause := self._watch(child, until_retiring=True)) is None:
                     logger.warning(
@@ -166,7 +166,7 @@ class Supervisor:
                 self._permits.acquire()
         return True
 
-    def _watch(self, child: Process, *, until_retiring: bool) -> Cause | None:
+    def _watch(self, child: WorkerProcess, *, until_retiring: bool) -> Cause | None:
         """Return when a child has ended, or must be killed. None means that it retires."""
         config, limit = self._app.config, self._settings.memory_bytes_max
         patience, looked_at = config.leave_timeout + config.cleanup_timeout + HALT_WAIT, 0.0
@@ -191,12 +191,12 @@ class Supervisor:
                 return Cause.FREEZE
             if self._stopping.is_set() and child.stop() and child.worker is not None:
                 with suppress(CacheError):  # It may be too busy to say so before a SIGKILL.
-                    self._call(Drain(child.worker))
+                    self._call(DrainWorker(child.worker))
         return None
 
     # -- the runs of a child that has ended ------------------------------------------------------
 
-    def _settle(self, child: Process, worker: str, cause: Cause, *, is_crash: bool) -> None:
+    def _settle(self, child: WorkerProcess, worker: str, cause: Cause, *, is_crash: bool) -> None:
         try:
             if cause is Cause.TIMEOUT:
                 found = self._after_timeout(child, worker)
@@ -204,7 +204,7 @@ class Supervisor:
                 found = self._after_growth(child, worker)
             else:
                 limit = self._app.config.crashes_max if is_crash else None
-                found = self._call(Remove(worker, limit, has_culprit=True))
+                found = self._call(RemoveWorker(worker, limit, has_culprit=True))
         except CacheError as error:
             logger.warning("durable.runs_not_freed worker=%s: %s", worker, error)
             return
@@ -213,7 +213,7 @@ class Supervisor:
         for run_id in found.failed:
             logger.error("durable.run_failed run=%s: it has ended with its process", run_id)
 
-    def _after_timeout(self, child: Process, worker: str) -> Interrupted:
+    def _after_timeout(self, child: WorkerProcess, worker: str) -> Interrupted:
         now, culprits = time.monotonic(), []
         for one in child.armed.values():
             if one.kill_at <= now:
@@ -221,7 +221,7 @@ class Supervisor:
                 culprits.append((one.culprit, Failure.of(TimeoutError(one.text))))
         return self._call(RemoveKilled(worker, culprits))
 
-    def _after_growth(self, child: Process, worker: str) -> Interrupted:
+    def _after_growth(self, child: WorkerProcess, worker: str) -> Interrupted:
         """Blame the only run that executed, or else the only suspect. Otherwise all become suspects."""
         text, runs = self._memory_text(), self._call(Executing(worker))
         names = ", ".join(sorted({run.task for run in runs})) or "no task"

@@ -12,19 +12,19 @@ from typing import Any, Final, NoReturn, TypeVar
 from msgspec.structs import replace
 from xxhash import xxh3_128_hexdigest
 
-from cache.durable.catalog import TaskSpec
-from cache.durable.context import span_of
-from cache.durable.data.kills import Culprit
-from cache.durable.data.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
-from cache.durable.data.transitions import has_exhausted_call, reopened, steps_to_repeat
-from cache.durable.frames import CURRENT, Frame, Stepless, Turn, turn_error
-from cache.durable.values import (
+from cache.database.jobs.kills import Culprit
+from cache.database.jobs.rows import CLEANUP_OFFSET, StepKind, StepRecord, Why
+from cache.database.jobs.transitions import has_exhausted_call, reopened, steps_to_repeat
+from cache.database.jobs.values import (
     Failure,
     digest_of,
     message_of,
     outage_behind,
     without_shapes,
 )
+from cache.durable.catalog import TaskSpec
+from cache.durable.context import span_of
+from cache.durable.frames import CURRENT, Frame, Stepless, Turn, turn_error
 from cache.durable.worker.calls import attempt_task
 from cache.durable.worker.execution import Changed, Execution, Mode, Outcome, Restarted, Wait
 from cache.durable.worker.stacks import location
@@ -275,7 +275,7 @@ class Branch(Frame):
     def _track(self, spec: TaskSpec, limit: asyncio.Timeout) -> Iterator[None]:
         """Let the steps know the timeout of this branch's body."""
         self._limits += ((limit, self.execution.mode),)
-        client, monitor = self.execution.client, self.execution.client.monitor
+        client, monitor = self.execution.client, self.execution.host.monitor
         self.execution.limits[limit] = self._prefix
         deadline = self.execution.run.details.deadlines.pop(self._prefix, None)
         if deadline is not None and self.execution.mode is Mode.FORWARD:

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from cache.durable.data.awaiting import Abandon, Await
-from cache.durable.data.requests import Submit
-from cache.durable.data.rows import Ending, Reported, Why, ending_name
-from cache.durable.values import Failure, digest_of
+from cache.database.jobs.awaiting import Abandon, Await
+from cache.database.jobs.requests import Submit
+from cache.database.jobs.rows import Reported, RunEnding, Why, ending_name
+from cache.database.jobs.values import Failure, digest_of
 from cache.durable.worker.execution import Wait
 from cache.durable.worker.step import Step
 from cache.errors import TooLargeError
@@ -30,7 +30,7 @@ CLEANUP_PAUSE: Final = 1.0
 MakeSubmit = Callable[[bytes, str], Submit]
 """Builds a submission from its arguments and the place of its step."""
 
-_ENDINGS: Final = msgspec.msgpack.Decoder(Ending)
+_ENDINGS: Final = msgspec.msgpack.Decoder(RunEnding)
 
 
 async def await_result(run_id: str, step: Step) -> bytes | Failure:
@@ -46,7 +46,7 @@ async def delegate(make: MakeSubmit, arguments: bytes, step: Step) -> bytes | Fa
     return _outcome(await _await_one(step, ending_name(step.place, step.record.digest), submit))
 
 
-async def _await_one(step: Step, name: str, target: Submit | str) -> Ending:
+async def _await_one(step: Step, name: str, target: Submit | str) -> RunEnding:
     execution = step.execution
     if not execution.mail.has(name):
         step.save()
@@ -113,7 +113,7 @@ async def map_calls(
     return msgspec.msgpack.encode(outcomes)
 
 
-def _outcome(ending: Ending) -> bytes | Failure:
+def _outcome(ending: RunEnding) -> bytes | Failure:
     """Return the outcome of a call as if it had been made in its workflow."""
     return (
         ending.result if ending.result is not None else ending.failure or Failure.of(ending.error())

@@ -8,14 +8,15 @@ from contextvars import Context
 from typing import Final
 from zoneinfo import ZoneInfo
 
-from cache.durable.catalog import BACKOFF_MAX, Catalog, TaskSpec, backoff
-from cache.durable.client import Client
-from cache.durable.cron import Schedule, Tick
-from cache.durable.data.duties import BeginSingleton, EndSingleton, SubmitTick
-from cache.durable.data.rows import ScheduleRecord
-from cache.durable.errors import FencedError
+from cache.database.client import DatabaseClient
+from cache.database.config import BACKOFF_MAX
+from cache.database.jobs.cron import Schedule, Tick
+from cache.database.jobs.duties import BeginSingleton, EndSingleton, SubmitTick
+from cache.database.jobs.errors import FencedError
+from cache.database.jobs.rows import ScheduleRecord
+from cache.database.jobs.values import Failure
+from cache.durable.catalog import Catalog, TaskSpec, backoff
 from cache.durable.frames import CURRENT, Frame
-from cache.durable.values import Failure
 from cache.durable.worker.calls import call_function
 from cache.durable.worker.threads import Threads
 from cache.errors import ClosedError
@@ -51,7 +52,7 @@ async def tick_of(record: ScheduleRecord, spec: TaskSpec, now: float) -> SubmitT
 class Singletons:
     """The singletons that one worker has claimed."""
 
-    def __init__(self, client: Client, catalog: Catalog, threads: Threads) -> None:
+    def __init__(self, client: DatabaseClient, catalog: Catalog, threads: Threads) -> None:
         self.running: dict[str, asyncio.Task[None]] = {}
         self.tasks: dict[asyncio.Task[None], str] = {}
         """Also has those that were stopped, and have yet to end."""

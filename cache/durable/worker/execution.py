@@ -19,15 +19,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
+from cache.database.client import DatabaseClient
+from cache.database.jobs.errors import FencedError
+from cache.database.jobs.holding import Save
+from cache.database.jobs.operation import Operation
+from cache.database.jobs.output import Emit
+from cache.database.jobs.rows import Reported, RunRow, StepRecord, Why, lane_of
+from cache.database.jobs.values import Failure, check_size
 from cache.durable.catalog import TaskSpec
-from cache.durable.client import Client
-from cache.durable.data.holding import Save
-from cache.durable.data.operation import Operation
-from cache.durable.data.output import Emit
-from cache.durable.data.rows import Reported, Row, StepRecord, Why, lane_of
-from cache.durable.errors import FencedError
-from cache.durable.supervisor.monitor import UNWINDING
-from cache.durable.values import Failure, check_size
+from cache.durable.supervisor.monitor import UNWINDING, Monitor
 from cache.durable.worker.records import Mailbox, Steps
 from cache.durable.worker.stacks import is_guarded
 from cache.durable.worker.threads import Threads
@@ -109,10 +109,12 @@ class LoopTurns:
         self.count, self._is_marked = self.count + 1, False
 
 
-class Host(Protocol):
+class ExecutionHost(Protocol):
     """The worker of an execution."""
 
-    client: Client
+    client: DatabaseClient
+    monitor: Monitor | None
+    """The link to the supervisor of this process, under `cache worker`."""
     threads: Threads
     turns: LoopTurns
     code: int
@@ -142,7 +144,9 @@ class Host(Protocol):
 class Execution:
     """Runs the body of a run once."""
 
-    def __init__(self, host: Host, run: Row, arguments: bytes, spec: TaskSpec, mode: Mode) -> None:
+    def __init__(
+        self, host: ExecutionHost, run: RunRow, arguments: bytes, spec: TaskSpec, mode: Mode
+    ) -> None:
         self.host, self.run, self.arguments, self.spec, self.mode = host, run, arguments, spec, mode
         self.client, self.config = host.client, host.client.config
         self.lane = lane_of(run.lane)
@@ -251,7 +255,7 @@ class Execution:
             logger.warning(
                 "durable.thread_abandoned task=%s: it runs on, and keeps its thread", task
             )
-            if self.client.monitor is not None:
+            if self.host.monitor is not None:
                 self.host.retire(None)
 
     def overrun(self, *, is_stuck: bool) -> None:
@@ -277,7 +281,7 @@ class Execution:
 
         Under a supervisor the wait has no limit, because that ends the process and records the timeout.
         """
-        if self.client.monitor is None:
+        if self.host.monitor is None:
             _, left = await asyncio.wait(threads, timeout=self.config.cleanup_timeout)
             return not left
         self._outwaiting_count += 1

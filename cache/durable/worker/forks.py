@@ -9,11 +9,11 @@ from collections.abc import Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from cache.durable.data.awaiting import Abandon
-from cache.durable.data.rows import StepKind, ending_name
+from cache.database.jobs.awaiting import Abandon
+from cache.database.jobs.rows import StepKind, ending_name
+from cache.database.jobs.values import Failure
 from cache.durable.frames import CURRENT
 from cache.durable.trials import refusal_of
-from cache.durable.values import Failure
 from cache.durable.worker.branch import Branch
 from cache.durable.worker.execution import Execution, Mode
 from cache.durable.worker.stacks import location

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from cache.durable.data.rows import Offer
+from cache.database.jobs.rows import Offer
 
 QUIET: Final = 3.0
 """Seconds of silence after which the other workers no longer leave runs to a worker."""

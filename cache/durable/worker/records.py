@@ -11,8 +11,8 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from cache.durable.data.rows import Mail, StepRecord
-from cache.durable.data.tables import LAST
+from cache.database.jobs.rows import Mail, StepRecord
+from cache.database.jobs.tables import LAST
 from cache.runtime.asyncio_cleanup import time_limit_at
 
 STEP_BYTES: Final = 100

@@ -12,16 +12,17 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from cache.database.client import DatabaseClient
+from cache.database.jobs import holding
+from cache.database.jobs.claims import Room
+from cache.database.jobs.errors import FencedError
+from cache.database.jobs.operation import Operation
+from cache.database.jobs.poll import News
+from cache.database.jobs.rows import Offer, Reported, RunRow, Why, begins_cleanup
+from cache.database.jobs.transitions import has_exhausted_call
+from cache.database.jobs.values import Failure
 from cache.durable.catalog import Catalog
-from cache.durable.client import Client
-from cache.durable.data import holding
-from cache.durable.data.claims import Room
-from cache.durable.data.look import News
-from cache.durable.data.operation import Operation
-from cache.durable.data.rows import Offer, Reported, Row, Why, begins_cleanup
-from cache.durable.data.transitions import has_exhausted_call
-from cache.durable.errors import FencedError
-from cache.durable.values import Failure
+from cache.durable.supervisor.monitor import Monitor
 from cache.durable.worker.branch import execute
 from cache.durable.worker.execution import (
     Changed,
@@ -58,7 +59,15 @@ NOTE_INTERVAL: Final = 0.25
 class Runner:
     """The `Host` of one worker's executions. It rings the client's bell when a slot has become free."""
 
-    def __init__(self, client: Client, catalog: Catalog, offer: Offer, start: StartThread) -> None:
+    def __init__(
+        self,
+        client: DatabaseClient,
+        catalog: Catalog,
+        offer: Offer,
+        start: StartThread,
+        monitor: Monitor | None,
+    ) -> None:
+        self.monitor = monitor
         config, on_room = client.config, client.bell.ring
         self.client, self.turns, self.threads = (
             client,
@@ -92,7 +101,7 @@ class Runner:
         room = self._room.copy()
         # While steps wait for threads, a run joins their line, or it would never get one.
         room.threads = min(room.threads, free if (free := self.threads.free_count) >= 0 else 1)
-        if (monitor := self.client.monitor) is None:
+        if (monitor := self.monitor) is None:
             return room
         since = self.client.loop.time() - DOUBT
         room.doubted = int(
@@ -116,7 +125,7 @@ class Runner:
         return self.is_retiring and self._stuck.issuperset(self.active)
 
     def retire(self, stuck: Execution | None) -> None:
-        """See `Host.retire`."""
+        """See `ExecutionHost.retire`."""
         if stuck in self._stuck:
             return
         self._stuck.update([stuck] if stuck else ())
@@ -126,7 +135,7 @@ class Runner:
             if execution.is_parked:
                 self._evict_soon(execution)
 
-    def start(self, run: Row, arguments: bytes) -> None:
+    def start(self, run: RunRow, arguments: bytes) -> None:
         """Execute a run that was claimed."""
         details, catalog = run.details, self._catalog
         mode = Mode.REPLAY if details.is_cancelled else Mode.FORWARD
@@ -140,7 +149,7 @@ class Runner:
         if details.has_steps or run.mail:
             self._early_news[execution] = []
         context = catalog.carried.context(details.extras.context)
-        monitor = None if details.end_by is None else self.client.monitor
+        monitor = None if details.end_by is None else self.monitor
         interrupt = None if monitor is None else context.run(monitor.follow)
         task = context.run(self._scope.spawn, self._execute(execution), name=run.task)
         self.tasks[task] = run.task
@@ -161,7 +170,7 @@ class Runner:
         if execution in self._early_news:
             try:
                 history = await execution.wait_for(
-                    self.client.insist(holding.Load(execution.run.seq))
+                    self.client.insist(holding.LoadRun(execution.run.seq))
                 )
             except Exception as error:  # noqa: BLE001  # The run shows it.
                 return execution.halt(Failure.of(error))
@@ -211,7 +220,7 @@ class Runner:
             self._on_room()
 
     def note_soon(self) -> None:
-        """See `Host.note_soon`."""
+        """See `ExecutionHost.note_soon`."""
         if not self._is_note_due:
             self._is_note_due, loop = True, self.client.loop
             with suppress(RuntimeError):  # A thread has outlived the loop.
@@ -229,7 +238,7 @@ class Runner:
             self.client.insist(holding.Note(execution.run.seq, execution.run.token, *current))
 
     def park(self, execution: Execution) -> None:
-        """See `Host.park`."""
+        """See `ExecutionHost.park`."""
         run, waits = execution.run, execution.waits
         first = min(waits, key=lambda wait: wait.until, default=None)
         until = math.inf if first is None else first.until
@@ -260,7 +269,7 @@ class Runner:
             execution.halt(Evicted(due, deadlines))
 
     async def resume(self, execution: Execution) -> None:
-        """See `Host.resume`."""
+        """See `ExecutionHost.resume`."""
         run, bell = execution.run, self.client.bell
         self._parked.pop(execution, None)
         limit = self._offer.concurrency.get(execution.lane.queue or "")
@@ -280,7 +289,7 @@ class Runner:
     # -- outcomes --------------------------------------------------------------------------------
 
     def conclude(self, execution: Execution, outcome: Outcome) -> None:
-        """See `Host.conclude`."""
+        """See `ExecutionHost.conclude`."""
         del self.executions[execution.run.seq, execution.run.token]
         self._parked.pop(execution, None)
         self._vacate(execution, has_ended=True)
@@ -313,7 +322,7 @@ class Runner:
                 return holding.Restart(run.seq, run.token, arguments, spec.version, tenant)
             case Evicted(due, deadlines):
                 until = None if due == math.inf else due
-                return holding.Evict(run.seq, run.token, until, execution.mail.seen, deadlines)
+                return holding.EvictRun(run.seq, run.token, until, execution.mail.seen, deadlines)
             case Failure():
                 pause = self._pause_after(execution, outcome)
                 return holding.Fail(

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Final
 
-from cache.durable.values import PACKAGE
+from cache.database.jobs.values import PACKAGE
 
 OWN_FILES: Final = (str(Path(PACKAGE).parent) + os.sep, contextlib.__file__)
 

@@ -8,11 +8,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.durable.data.holding import Perform, Record
-from cache.durable.data.requests import Once, Submit
-from cache.durable.data.rows import ATTEMPTS_KEPT, Attempt, StepRecord, Why
-from cache.durable.data.turns import EndTurn
-from cache.durable.values import Failure
+from cache.database.jobs.holding import Perform, RecordStep
+from cache.database.jobs.requests import Once, Submit
+from cache.database.jobs.rows import ATTEMPTS_KEPT, Attempt, StepRecord, Why
+from cache.database.jobs.turns import EndTurn
+from cache.database.jobs.values import Failure
 from cache.durable.worker.execution import Execution
 from cache.errors import OverloadedError, TooLargeError
 
@@ -100,7 +100,7 @@ class Step:
         execution = self.execution
         execution.check()
         execution.steps.put(self.place, self.record)
-        operation = Record(*self.fence, self.place, record, self.received, self.clears)
+        operation = RecordStep(*self.fence, self.place, record, self.received, self.clears)
         await execution.wait_for(execution.send(operation))
 
     async def perform(self, change: Submit | Once | EndTurn) -> None:

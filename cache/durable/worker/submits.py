@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
-from cache.durable.data.rows import StepKind, StepRecord
+from cache.database.jobs.rows import StepKind, StepRecord
 from cache.durable.worker.records import Steps
 
 SUBMIT: Final = "submit "

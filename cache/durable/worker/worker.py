@@ -11,17 +11,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from cache.database.client import DatabaseClient
+from cache.database.jobs.errors import FencedError
+from cache.database.jobs.history import SweepHistory
+from cache.database.jobs.limits import EndLate
+from cache.database.jobs.members import DrainWorker, Join, ReconcileWorker, RemoveWorker
+from cache.database.jobs.poll import Poll, Polled
+from cache.database.jobs.queries import ReadNames, ReadRuns
+from cache.database.jobs.rows import Offer, Retention
 from cache.durable.catalog import Catalog
-from cache.durable.client import Client
-from cache.durable.data.history import Sweep
-from cache.durable.data.limits import EndLate
-from cache.durable.data.look import Found, Look
-from cache.durable.data.members import Drain, Join, Reconcile, Remove
-from cache.durable.data.queries import ReadNames, ReadRuns
-from cache.durable.data.rows import Kept, Offer
-from cache.durable.errors import FencedError
 from cache.durable.names import mismatches
 from cache.durable.supervisor.messages import Drained, Retiring
+from cache.durable.supervisor.monitor import Monitor
 from cache.durable.worker.duties import Singletons, tick_of
 from cache.durable.worker.peers import Peers, patience_with
 from cache.durable.worker.runner import Runner
@@ -52,14 +53,17 @@ CLOCK_INTERVAL: Final = 60.0
 class Worker:
     """Executes the work of an application in this process, from `start` to `close`."""
 
-    def __init__(self, client: Client, catalog: Catalog, start: StartThread) -> None:
+    def __init__(
+        self, client: DatabaseClient, catalog: Catalog, start: StartThread, monitor: Monitor | None
+    ) -> None:
+        self._monitor = monitor
         self._client, self._catalog, self._config = client, catalog, client.config
         self._offer = replace(
             catalog.offer(client.config),
-            is_supervised=client.monitor is not None,
+            is_supervised=self._monitor is not None,
             process=(process_space(), os.getpid()) if client.database.may_reconnect else None,
         )
-        self.runner = Runner(client, catalog, self._offer, start)
+        self.runner = Runner(client, catalog, self._offer, start, monitor)
         self._singletons = Singletons(client, catalog, self.runner.threads)
         self._peers = Peers()
         self._others: list[str] = []
@@ -77,8 +81,8 @@ class Worker:
         loops = {"work": self._work, "sweep": self._sweep}
         if self._client.database.pulse_interval is not None:
             loops["pulse"] = self._pulse
-        if self._client.monitor is not None:
-            loops["beat"] = self._client.monitor.beat
+        if self._monitor is not None:
+            loops["beat"] = self._monitor.beat
         self._loops = [self._client.spawn(BACKGROUND.run(one), name) for name, one in loops.items()]
         with suppress(TimeoutError):
             async with time_limit(JOIN_WAIT):
@@ -95,7 +99,7 @@ class Worker:
             if self._has_joined.is_set():  # A script's last submit gets its start.
                 await _within(JOIN_WAIT, self._has_left.wait)
             self._has_left.set()
-            client.insist(Drain(client.name))
+            client.insist(DrainWorker(client.name))
             self._singletons.stop()
             await _within(config.leave_timeout, self._until_idle)
         finally:
@@ -111,7 +115,9 @@ class Worker:
                 )
         if self._has_joined.is_set():
             with suppress(CacheError):
-                await _within(config.operation_timeout, lambda: client.insist(Remove(client.name)))
+                await _within(
+                    config.operation_timeout, lambda: client.insist(RemoveWorker(client.name))
+                )
 
     async def _until_idle(self) -> None:
         bell = self._client.bell
@@ -145,8 +151,8 @@ class Worker:
         client = self._client
         if self._has_joined.is_set():
             return await self._reconcile()
-        if client.monitor is not None:
-            client.monitor.announce(client.name)
+        if self._monitor is not None:
+            self._monitor.announce(client.name)
         await client.database.enter(client.name)
         catalog = self._catalog
         await client.insist(
@@ -165,7 +171,7 @@ class Worker:
 
     async def _reconcile(self) -> None:
         held, singletons = frozenset(self.runner.executions), list(self._singletons.running)
-        await self._client.insist(Reconcile(self._client.name, held, singletons))
+        await self._client.insist(ReconcileWorker(self._client.name, held, singletons))
 
     async def _claim_all(self) -> None:
         client, greedy_at = self._client, math.inf
@@ -174,14 +180,14 @@ class Worker:
             is_last, is_drained = self._is_closing, self.runner.is_drained
             room = None if self._has_left.is_set() or self._retires() else self.runner.room()
             found = await client.insist(
-                Look(client.name, room, self._peers.silent(), now >= greedy_at)
+                Poll(client.name, room, self._peers.silent(), now >= greedy_at)
             )
-            # Earlier news may be lost, and mail must not pass it. `Reconcile` has all sent again.
+            # Earlier news may be lost, and mail must not pass it. `ReconcileWorker` has all sent again.
             if client.doubts != doubts:
                 found.news = []
             await self._take(found)
-            if is_drained and self.runner.is_drained and client.monitor is not None:
-                client.monitor.send(Drained())  # The outcomes of its runs came before that look.
+            if is_drained and self.runner.is_drained and self._monitor is not None:
+                self._monitor.send(Drained())  # The outcomes of its runs came before that look.
             if is_last:
                 self._has_left.set()
             if client.doubts != doubts:
@@ -199,14 +205,14 @@ class Worker:
     def _retires(self) -> bool:
         """Return whether this process waits to be replaced, and announce that once."""
         client = self._client
-        if self.runner.is_retiring and not self._offer.is_leaving and client.monitor is not None:
+        if self.runner.is_retiring and not self._offer.is_leaving and self._monitor is not None:
             self._offer = replace(self._offer, is_leaving=True)
-            client.monitor.send(Retiring())
-            client.insist(Drain(client.name))
+            self._monitor.send(Retiring())
+            client.insist(DrainWorker(client.name))
             self._singletons.stop()
         return self.runner.is_retiring
 
-    async def _take(self, found: Found) -> None:
+    async def _take(self, found: Polled) -> None:
         self._others = [name for name in found.workers if name != self._client.name]
         self.runner.note_suspect(is_due=found.has_suspect)
         for news in found.news:
@@ -247,7 +253,7 @@ class Worker:
                         "durable.worker_cut_off: its runs continue elsewhere (%s)", error
                     )
                     self._lose_all()
-                    client.insist(Remove(client.name))
+                    client.insist(RemoveWorker(client.name))
 
     @property
     def _is_busy(self) -> bool:
@@ -264,7 +270,7 @@ class Worker:
         dead = self._peers.observe(others, pulses, client.clock.monotonic(), patience)
         hung = sorted(self._peers.silent(self._config.session_ttl) - set(dead))
         for name in (*dead, *hung):
-            found = await client.call(Remove(name, self._config.crashes_max, name in hung))
+            found = await client.call(RemoveWorker(name, self._config.crashes_max, name in hung))
             self._others = [one for one in self._others if one != name]
             cause = "died" if name in dead else "was silent for session_ttl"
             for run_id in found.repeated:
@@ -277,13 +283,13 @@ class Worker:
     async def _sweep(self) -> None:
         client, config = self._client, self._config
         keep = {
-            Kept.FINISHED: config.keep_finished,
-            Kept.KEYED: config.keep_keyed,
-            Kept.FAILED: config.keep_failed,
+            Retention.FINISHED: config.keep_finished,
+            Retention.KEYED: config.keep_keyed,
+            Retention.FAILED: config.keep_failed,
         }
         while True:
             ended_count = self.runner.ended_count
-            pause = await client.insist(Sweep(keep, config.history_bytes_max))
+            pause = await client.insist(SweepHistory(keep, config.history_bytes_max))
             due = client.clock.monotonic() + pause
             await asyncio.sleep(pause and SWEEP_INTERVAL)
             while (

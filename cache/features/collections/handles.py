@@ -39,7 +39,7 @@ LOOK_SECONDS: Final = 1.0
 """Seconds after which a waiting pop looks again, in case the store or the key's owner has changed."""
 
 
-class Runner(Protocol):
+class CollectionRunner(Protocol):
     """Runs an operation on a collection."""
 
     def __call__(self, operation: Operation[R], /) -> Awaitable[R]: ...
@@ -50,7 +50,7 @@ class Site(NamedTuple):
 
     at: At
     ttl: float | None
-    run: Runner
+    run: CollectionRunner
     backend: Backend
     encode: Callable[[object], bytes]
     decode: Callable[[bytes], Any]

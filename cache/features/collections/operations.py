@@ -9,9 +9,9 @@ from msgspec import Meta
 from cache.errors import OverloadedError
 from cache.features.collections.rows import (
     KINDS,
+    CollectionHome,
     CollectionRows,
     HashRows,
-    Home,
     ListRows,
     SetRows,
     SortedSetRows,
@@ -34,7 +34,7 @@ SLICE_BYTES: Final = 1 << 20
 """The bounds of one step of a larger read."""
 
 
-class Reading(Operation[R], frozen=True):
+class CollectionRead(Operation[R], frozen=True):
     """A look at a collection."""
 
     writes = False
@@ -52,29 +52,29 @@ class Adding(Changing[R], frozen=True):
     ttl: Seconds | None
     renews: bool
 
-    def _open(self, kind: type[C], rows: Home, now: float) -> C:
+    def _open(self, kind: type[C], rows: CollectionHome, now: float) -> C:
         return kind(rows, self.at, now, self.ttl, renews=self.renews)
 
 
 # -- every kind ----------------------------------------------------------------------------------
 
 
-class CountItems(Reading[int], frozen=True):
+class CountItems(CollectionRead[int], frozen=True):
     """Returns the length."""
 
     kind: Kind
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         return len(KINDS[self.kind](rows, self.at, now))
 
 
-class GetItems(Reading[list[Item]], frozen=True):
+class GetItems(CollectionRead[list[Item]], frozen=True):
     """Returns those of some fields or members that are present."""
 
     kind: Kind
     names: list[bytes]
 
-    def apply(self, rows: Home, now: float) -> list[Item]:
+    def apply(self, rows: CollectionHome, now: float) -> list[Item]:
         return list(filter(None, map(KINDS[self.kind](rows, self.at, now).item, self.names)))
 
 
@@ -87,7 +87,7 @@ class ItemRun(NamedTuple):
     is_last: bool
 
 
-class SliceItems(Reading[ItemRun], frozen=True):
+class SliceItems(CollectionRead[ItemRun], frozen=True):
     """Returns items by their indexes, which count among those with `scores` if that is given.
 
     Unless it `is_whole`, it returns a page: the first, or that `after` the last of the `taken` items.
@@ -106,7 +106,7 @@ class SliceItems(Reading[ItemRun], frozen=True):
     def is_long(self) -> bool:
         return self.is_whole
 
-    def apply(self, rows: Home, now: float) -> ItemRun:
+    def apply(self, rows: CollectionHome, now: float) -> ItemRun:
         held = KINDS[self.kind](rows, self.at, now)
         start, stop, _ = slice(self.start, self.stop).indices(len(held))
         limit = left = max(0, stop - start - self.taken)
@@ -119,13 +119,13 @@ class SliceItems(Reading[ItemRun], frozen=True):
         return ItemRun(items, version, len(items) < limit or limit == left)
 
 
-class PageItems(Reading[tuple[list[Item], bytes | None]], frozen=True):
+class PageItems(CollectionRead[tuple[list[Item], bytes | None]], frozen=True):
     """Returns a page of items, and where the next one begins."""
 
     kind: Kind
     first: bytes
 
-    def apply(self, rows: Home, now: float) -> tuple[list[Item], bytes | None]:
+    def apply(self, rows: CollectionHome, now: float) -> tuple[list[Item], bytes | None]:
         return KINDS[self.kind](rows, self.at, now).page(self.first, PAGE, PAGE_BYTES)
 
 
@@ -136,7 +136,7 @@ class DiscardItems(Changing[int], frozen=True):
     names: list[bytes]
     frees = True
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         return KINDS[self.kind](rows, self.at, now).discard(self.names)
 
 
@@ -149,7 +149,7 @@ class PutFields(Adding[int], frozen=True):
     values: list[tuple[bytes, bytes]]
     if_absent: bool = False
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         held = self._open(HashRows, rows, now)
         return held.put(dict(one for one in self.values if not (self.if_absent and one[0] in held)))
 
@@ -160,7 +160,7 @@ class IncrementField(Adding[int | float], frozen=True):
     field: bytes
     delta: int | float
 
-    def apply(self, rows: Home, now: float) -> int | float:
+    def apply(self, rows: CollectionHome, now: float) -> int | float:
         held = self._open(HashRows, rows, now)
         value = held.get(self.field)
         total = add(0 if value is None else decode_counter(value), self.delta, 0)
@@ -178,7 +178,7 @@ class PushValues(Adding[int], frozen=True):
     left: bool
     capacity: Count | None
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         held = self._open(ListRows, rows, now)
         if self.capacity is not None and len(held) + len(self.values) > self.capacity:
             raise OverloadedError(
@@ -196,7 +196,7 @@ class PopValue(Changing[tuple[bytes, bool] | None], frozen=True):
     """The value that the caller has decoded. With None, its codec is the plain one."""
     frees = True
 
-    def apply(self, rows: Home, now: float) -> tuple[bytes, bool] | None:
+    def apply(self, rows: CollectionHome, now: float) -> tuple[bytes, bool] | None:
         held = ListRows(rows, self.at, now)
         if not (found := held.slice(0, 1, reverse=not self.left)):
             return None
@@ -215,7 +215,7 @@ class SetValue(Adding[bool], frozen=True):
     index: int
     value: bytes
 
-    def apply(self, rows: Home, now: float) -> bool:
+    def apply(self, rows: CollectionHome, now: float) -> bool:
         return self._open(ListRows, rows, now).set(self.index, self.value)
 
 
@@ -226,7 +226,7 @@ class TrimValues(Changing[int], frozen=True):
     stop: int | None
     frees = True
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         return ListRows(rows, self.at, now).trim(self.start, self.stop)
 
 
@@ -237,7 +237,7 @@ class RemoveValue(Changing[int], frozen=True):
     count: int
     frees = True
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         return ListRows(rows, self.at, now).remove(self.value, self.count)
 
 
@@ -249,7 +249,7 @@ class AddMembers(Adding[int], frozen=True):
 
     members: list[bytes]
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         return self._open(SetRows, rows, now).add(self.members)
 
 
@@ -259,7 +259,7 @@ class PopMember(Changing[bytes | None], frozen=True):
     seed: int
     frees = True
 
-    def apply(self, rows: Home, now: float) -> bytes | None:
+    def apply(self, rows: CollectionHome, now: float) -> bytes | None:
         return next(iter(SetRows(rows, self.at, now).pop(1, self.seed)), None)
 
 
@@ -271,7 +271,7 @@ class PutScores(Adding[int], frozen=True):
 
     scores: list[tuple[bytes, float]]
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         return self._open(SortedSetRows, rows, now).put(dict(self.scores))
 
 
@@ -281,29 +281,29 @@ class IncrementScore(Adding[float], frozen=True):
     member: bytes
     delta: float
 
-    def apply(self, rows: Home, now: float) -> float:
+    def apply(self, rows: CollectionHome, now: float) -> float:
         held = self._open(SortedSetRows, rows, now)
         total = (held.score(self.member) or 0.0) + self.delta
         held.put({self.member: total})
         return total
 
 
-class RankMember(Reading[int | None], frozen=True):
+class RankMember(CollectionRead[int | None], frozen=True):
     """Returns how many members come before one."""
 
     member: bytes
     reverse: bool
 
-    def apply(self, rows: Home, now: float) -> int | None:
+    def apply(self, rows: CollectionHome, now: float) -> int | None:
         return SortedSetRows(rows, self.at, now).rank(self.member, reverse=self.reverse)
 
 
-class CountByScore(Reading[int], frozen=True):
+class CountByScore(CollectionRead[int], frozen=True):
     """Returns how many members have scores in a range."""
 
     scores: Scores
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         return SortedSetRows(rows, self.at, now).count(self.scores)
 
 
@@ -313,7 +313,7 @@ class RemoveByScore(Changing[int], frozen=True):
     scores: Scores
     frees = True
 
-    def apply(self, rows: Home, now: float) -> int:
+    def apply(self, rows: CollectionHome, now: float) -> int:
         held = SortedSetRows(rows, self.at, now)
         return held.discard(one.name for one in held.by_score(self.scores))
 
@@ -324,7 +324,7 @@ class PopScored(Changing[Item | None], frozen=True):
     highest: bool
     frees = True
 
-    def apply(self, rows: Home, now: float) -> Item | None:
+    def apply(self, rows: CollectionHome, now: float) -> Item | None:
         return next(iter(SortedSetRows(rows, self.at, now).pop(highest=self.highest)), None)
 
 

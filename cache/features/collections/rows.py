@@ -26,7 +26,7 @@ FAIR_POPS_MAX: Final = 1024
 """Up to this size, a set pops each member with the same chance, which takes a walk through it."""
 
 
-class Home(Protocol):
+class CollectionHome(Protocol):
     """The part of `Rows` that a collection uses. `local://` has its own."""
 
     items: Items
@@ -65,7 +65,13 @@ class CollectionRows:
     _order: ClassVar[Scores | None] = None
 
     def __init__(
-        self, rows: Home, at: At, now: float, ttl: float | None = None, *, renews: bool = False
+        self,
+        rows: CollectionHome,
+        at: At,
+        now: float,
+        ttl: float | None = None,
+        *,
+        renews: bool = False,
     ) -> None:
         self._renews = renews
         self._rows, self._at, self._now, self._ttl = rows, at, now, ttl

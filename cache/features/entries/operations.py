@@ -58,7 +58,7 @@ class Touch(Operation[bool], frozen=True):
         return entry is not None
 
 
-class Forget(Operation[bool], frozen=True):
+class DropEntry(Operation[bool], frozen=True):
     """Removes an entry from the cache alone, and returns whether it was present."""
 
     keeps_load: bool = False

@@ -9,7 +9,7 @@ from itertools import compress
 from typing import Any, Final
 
 from cache.errors import CodecError, RejectedError, WrongTypeError
-from cache.features.backend import Backend, Reader
+from cache.features.backend import Backend, KeyReader
 from cache.features.drivers import is_blocking
 from cache.features.entries.operations import Get, Renew
 from cache.features.entries.options import check_staleness, format_version
@@ -28,7 +28,7 @@ SLICE: Final = 4096
 """Keys that a call handles before other tasks get a turn."""
 
 
-async def fetch(handle: Handle, key: Key, reader: Reader) -> bytes | None:
+async def fetch(handle: Handle, key: Key, reader: KeyReader) -> bytes | None:
     """Return the encoded value of a key of the map, for which `reader.peek` has returned `UNKNOWN`."""
     (encoded,) = await reader.fetch(handle.name, [key])
     return await _value(handle, key) if encoded is UNKNOWN else encoded
@@ -47,7 +47,9 @@ async def _value(handle: Handle, key: Key) -> bytes | None:
     return None if entry is None else entry.value
 
 
-async def get_elsewhere(view: View, key: Key, default: object, reader: Reader | None = None) -> Any:
+async def get_elsewhere(
+    view: View, key: Key, default: object, reader: KeyReader | None = None
+) -> Any:
     """Do what `get` does once its read without a wait has returned `UNKNOWN`."""
     handle, key = view.handle, view.outer(key)
     encoded = await fetch(handle, key, reader or handle.reader)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from cache.features.drivers import Tasks
-from cache.features.loads.leases import Leases
+from cache.features.loads.leases import LoadLeases
 from cache.features.loads.operations import BeginLoad, EndLoad
 from cache.runtime.clock import SystemClock
 from cache.runtime.forks import watch
@@ -34,7 +34,7 @@ class Bypass:
 
     def _begin_anew(self) -> None:
         self.tasks.leave_to_parent()
-        self._leases, self._lock = Leases(), threading.RLock()
+        self._leases, self._lock = LoadLeases(), threading.RLock()
 
     @staticmethod
     def at(key: Key) -> At:

@@ -41,7 +41,7 @@ A forked child keeps those of its parent, because their finalizers would end the
 """
 
 
-class Gate:
+class ThreadGate:
     """Lets threads, and tasks of any loop, wait until it is opened. It takes no lock."""
 
     __slots__ = ("_wakers", "is_open", "waiters")
@@ -119,7 +119,7 @@ class Flight:
         self.waits = Waits(key, attempt)
         self.loop = None if blocks else asyncio.get_running_loop()
         self._requests = requests
-        self._gates: dict[None, Gate] = {}
+        self._gates: dict[None, ThreadGate] = {}
         """Its gate, from the first waiter on. `setdefault` lets threads race to make it."""
 
     def start(
@@ -170,7 +170,7 @@ class Flight:
             ClosedError: the cache was closed.
             CacheError: the caller is a load that this one waits for.
         """
-        gate = self._gates.setdefault(None, Gate())
+        gate = self._gates.setdefault(None, ThreadGate())
         is_here = not blocks and self.loop is asyncio.get_running_loop()
         with self.waits.awaited():
             gate.waiters.append(None)
@@ -189,7 +189,7 @@ class Flight:
                             loop = self.task.get_loop()
                             loop.call_soon_threadsafe(self._cancel_if_unwanted, self.task)
 
-    async def _wait_outside(self, gate: Gate, seconds: float, *, blocks: bool) -> None:
+    async def _wait_outside(self, gate: ThreadGate, seconds: float, *, blocks: bool) -> None:
         """Wait in another thread. Nothing tells it when the load's loop stops."""
         deadline = self.backend.monotonic() + seconds
         while not self.has_landed and not self.is_stranded:

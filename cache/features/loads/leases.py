@@ -1,4 +1,4 @@
-"""`Leases`: the running loads of a backend within one process. Pure; the caller keeps threads apart."""
+"""`LoadLeases`: the running loads of a backend within one process. Pure; the caller keeps threads apart."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from cache.features.loads.operations import (
     RESERVATION_SECONDS,
     BeginLoad,
     EndLoad,
-    Granted,
-    Reserve,
+    LoadGranted,
+    ReserveLoad,
     Running,
 )
 from cache.values.keys import Key, has_prefix
 
 
 @dataclass(slots=True)
-class _Lease:
+class _LoadLease:
     right: int
     attempt: int
     """The load that has it, or 0 for a reservation."""
@@ -31,24 +31,24 @@ class _Lease:
         return self.invalidated is None or self.invalidated.isdisjoint(tags)
 
 
-class Leases:
+class LoadLeases:
     """Does for one process what the operations of a load do in a store."""
 
     def __init__(self) -> None:
-        self.running: dict[Key, _Lease] = {}
+        self.running: dict[Key, _LoadLease] = {}
         """Removing a key takes the right to store from its load."""
         self._purge_at = 0.0
 
-    def begin(self, key: Key, begin: BeginLoad, now: float) -> Granted | Running:
+    def begin(self, key: Key, begin: BeginLoad, now: float) -> LoadGranted | Running:
         """Grant the load of an absent key, unless another caller has it."""
         lease = self.running.get(key)
         if lease is None:
-            self.running[key] = _Lease(begin.attempt, begin.attempt, now + LEASE, begin.tags)
-            return Granted(begin.attempt)
+            self.running[key] = _LoadLease(begin.attempt, begin.attempt, now + LEASE, begin.tags)
+            return LoadGranted(begin.attempt)
         if lease.attempt not in (0, begin.replaced) and lease.ends_at > now:
             return Running(lease.attempt, True, lease.ends_at - now)
         lease.attempt, lease.ends_at = begin.attempt, now + LEASE
-        return Granted(lease.right)
+        return LoadGranted(lease.right)
 
     def end(self, key: Key, end: EndLoad) -> tuple[bool, bool]:
         """End a load. Return the result of `EndLoad`, and whether its value is to be stored."""
@@ -61,8 +61,8 @@ class Leases:
             del self.running[key]
         return is_current, stores
 
-    def reserve(self, key: Key, reserve: Reserve, now: float) -> int:
-        """Return the key's right to store; see `Reserve`."""
+    def reserve(self, key: Key, reserve: ReserveLoad, now: float) -> int:
+        """Return the key's right to store; see `ReserveLoad`."""
         if now >= self._purge_at:  # Nobody ends a reservation after a rollback.
             self._purge_at = now + RESERVATION_SECONDS
             for old, lease in list(self.running.items()):
@@ -70,7 +70,7 @@ class Leases:
                     del self.running[old]
         held = self.running.get(key)
         if held is None or not held.allows(reserve.tags):
-            held = _Lease(reserve.right, 0, now + RESERVATION_SECONDS, reserve.tags)
+            held = _LoadLease(reserve.right, 0, now + RESERVATION_SECONDS, reserve.tags)
             self.running[key] = held
         return held.right
 

@@ -11,7 +11,7 @@ import math
 import sys
 
 from cache.errors import CacheError, ClosedError, CodecError
-from cache.features.entries.operations import Forget
+from cache.features.entries.operations import DropEntry
 from cache.features.handle import Codec, Handle
 from cache.features.loads import uncommitted
 from cache.features.loads.flights import FLIGHTS, Flight
@@ -19,11 +19,11 @@ from cache.features.loads.operations import (
     BeginLoad,
     BeginOwnLoad,
     EndLoad,
-    Granted,
+    LoadGranted,
     StoreReserved,
 )
 from cache.features.loads.results import Result, Source
-from cache.features.loads.waiters import Waiter
+from cache.features.loads.waiters import LoadWaiter
 from cache.features.loads.waits import CURRENT
 from cache.features.requests import Requests
 from cache.runtime.logs import GuardedLogger
@@ -125,7 +125,7 @@ class Load:
                     turn = await self.requests.ask(
                         backend.run(begin if waiter is None else waiter.before(begin))
                     )
-                    if isinstance(turn, Granted):
+                    if isinstance(turn, LoadGranted):
                         if waiter is not None:
                             waiter.stop_watching()
                         run = self._run if self.blocks else self._run_in_task
@@ -149,8 +149,8 @@ class Load:
             raise result.fault
         return result
 
-    def _waiter(self, min_ttl: float, unreadable: bytes | None) -> Waiter:
-        return Waiter(
+    def _waiter(self, min_ttl: float, unreadable: bytes | None) -> LoadWaiter:
+        return LoadWaiter(
             backend=self.backend,
             requests=self.requests,
             read=self.read,
@@ -168,7 +168,7 @@ class Load:
         self._end = StoreReserved
         await (self._run if self.blocks else self._run_in_task)(flight, right)
         if isinstance(flight.outcome, Result) and not flight.is_shared:
-            forget = Forget(flight.at, keeps_load=True)
+            forget = DropEntry(flight.at, keeps_load=True)
             await self.requests.ask(self.backend.run(forget), is_write=True)
 
     async def _run_in_task(self, flight: Flight, right: int) -> None:

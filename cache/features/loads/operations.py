@@ -25,13 +25,13 @@ RIGHT_SECONDS: Final = 86_400.0
 """Seconds after which a load's record is removed, because its process may have died."""
 
 RESERVATION_SECONDS: Final = 300.0
-"""The lifetime of a record that `Reserve` makes. Nobody removes it after a rollback."""
+"""The lifetime of a record that `ReserveLoad` makes. Nobody removes it after a rollback."""
 
 OUTCOME_SECONDS: Final = 5.0
 """The lifetime of errors and unstored values, which waiting processes fetch."""
 
 
-class Load(Struct, frozen=True, array_like=True):
+class LoadRecord(Struct, frozen=True, array_like=True):
     """The record of a running load."""
 
     right: int
@@ -45,13 +45,13 @@ class Load(Struct, frozen=True, array_like=True):
     is_awaited: bool = False
 
 
-class Found(Struct, frozen=True, array_like=True, tag=0):
+class LoadFound(Struct, frozen=True, array_like=True, tag=0):
     """The key has a value."""
 
     value: bytes
 
 
-class Granted(Struct, frozen=True, array_like=True, tag=1):
+class LoadGranted(Struct, frozen=True, array_like=True, tag=1):
     """The caller loads."""
 
     right: int
@@ -65,19 +65,19 @@ class Running(Struct, frozen=True, array_like=True, tag=2):
     lease_left: float
 
 
-class Outcome(Struct, frozen=True, array_like=True, tag=3):
+class LoadOutcome(Struct, frozen=True, array_like=True, tag=3):
     """How the awaited load has ended, if it has stored nothing."""
 
     value: bytes | None
     error: bytes | None
 
 
-_load = Decoder(Load).decode
-_outcome = Decoder(Outcome).decode
+_load = Decoder(LoadRecord).decode
+_outcome = Decoder(LoadOutcome).decode
 _tags = Decoder(list[str]).decode
 
 
-class BeginLoad(Operation[Found | Granted | Running | Outcome], frozen=True):
+class BeginLoad(Operation[LoadFound | LoadGranted | Running | LoadOutcome], frozen=True):
     """Takes the right to load a key, unless it has a value or somebody else has that right."""
 
     attempt: int
@@ -90,19 +90,21 @@ class BeginLoad(Operation[Found | Granted | Running | Outcome], frozen=True):
     replaced: int = 0
     """An attempt for which the caller cannot wait."""
 
-    def apply(self, rows: Rows, now: float) -> Found | Granted | Running | Outcome:
+    def apply(self, rows: Rows, now: float) -> LoadFound | LoadGranted | Running | LoadOutcome:
         name, key, _ = self.at
         entry = rows.get(self.at, now)
         if entry is not None and entry.value != self.unreadable and self.min_ttl < float("inf"):
             if entry.expiry - now >= self.min_ttl:
-                return Found(entry.value)
+                return LoadFound(entry.value)
         if self.awaited and (
             ended := rows.records.get(OUTCOMES + name, self.awaited.to_bytes(8), now)
         ):
             return _outcome(ended)
         load = _running(rows, self.at, now)
         if load is None or _is_invalidated(rows, name, load, load.tags):
-            load = Load(self.attempt, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
+            load = LoadRecord(
+                self.attempt, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name)
+            )
         elif (
             load.lease_end > now and load.attempt != self.replaced and rows.is_present(load.holder)
         ):
@@ -116,7 +118,7 @@ class BeginLoad(Operation[Found | Granted | Running | Outcome], frozen=True):
             return Running(load.attempt, load.holder == rows.caller, load.lease_end - now)
         load = replace(load, attempt=self.attempt, holder=rows.caller, lease_end=now + LEASE)
         rows.records.put(LOADS + name, key, encode(load), deadline=now + RIGHT_SECONDS)
-        return Granted(load.right)
+        return LoadGranted(load.right)
 
 
 class BeginOwnLoad(BeginLoad, frozen=True):
@@ -152,7 +154,7 @@ class EndLoad(Operation[bool], frozen=True):
         elif load.attempt == self.attempt:
             rows.end_load(self.at)
             if is_current and load.is_awaited and (self.value or self.error):
-                outcome = encode(Outcome(self.value, self.error))
+                outcome = encode(LoadOutcome(self.value, self.error))
                 rows.records.put(
                     OUTCOMES + name,
                     self.attempt.to_bytes(8),
@@ -162,7 +164,7 @@ class EndLoad(Operation[bool], frozen=True):
         return is_current
 
 
-class Reserve(Operation[int], frozen=True):
+class ReserveLoad(Operation[int], frozen=True):
     """Returns the key's right to store. A new one has no lease, so nobody waits for it."""
 
     is_edit = True  # As `BeginOwnLoad`.
@@ -174,13 +176,13 @@ class Reserve(Operation[int], frozen=True):
         name, key, _ = self.at
         load = _running(rows, self.at, now)
         if load is None or _is_invalidated(rows, name, load, load.tags + self.tags):
-            load = Load(self.right, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
+            load = LoadRecord(self.right, 0, 0, 0.0, self.tags, rows.logs.end(INVALIDATIONS + name))
             rows.records.put(LOADS + name, key, encode(load), deadline=now + RESERVATION_SECONDS)
         return load.right
 
 
 class StoreReserved(EndLoad, frozen=True):
-    """Ends a load that `Reserve` began. Returns whether its right still held."""
+    """Ends a load that `ReserveLoad` began. Returns whether its right still held."""
 
     def apply(self, rows: Rows, now: float) -> bool:
         load = _running(rows, self.at, now)
@@ -205,12 +207,12 @@ def note_invalidation(rows: Rows, name: str, tags: Iterable[str], now: float) ->
         rows.logs.drop(INVALIDATIONS + name)
 
 
-def _running(rows: Rows, at: At, now: float) -> Load | None:
+def _running(rows: Rows, at: At, now: float) -> LoadRecord | None:
     record = rows.records.get(LOADS + at[0], at[1], now)
     return None if record is None else _load(record)
 
 
-def _is_invalidated(rows: Rows, name: str, load: Load, tags: tuple[str, ...]) -> bool:
+def _is_invalidated(rows: Rows, name: str, load: LoadRecord, tags: tuple[str, ...]) -> bool:
     after = load.invalidations
     while tags and (messages := rows.logs.read(INVALIDATIONS + name, after, CHANGES_MAX)):
         if any(one.missed != 0 or not set(tags).isdisjoint(_tags(one.value)) for one in messages):

@@ -9,7 +9,7 @@ from cache.features.drivers import driving_loop
 from cache.features.handle import Handle
 from cache.features.loads.flights import FLIGHTS, Flight
 from cache.features.loads.loader import Load
-from cache.features.loads.operations import BeginLoad, EndLoad, Granted
+from cache.features.loads.operations import BeginLoad, EndLoad, LoadGranted
 from cache.features.loads.results import Result
 from cache.features.requests import DIRECT
 from cache.values.entries import ABSENT
@@ -51,7 +51,7 @@ async def load_rows(
         )
         granted = {}
         for (key, flight), turn in zip(flights.items(), turns, strict=True):
-            if isinstance(turn, Granted):
+            if isinstance(turn, LoadGranted):
                 granted[flight.at] = key, flight.attempt, turn.right
             else:
                 flight.may_have_lease = False

@@ -22,7 +22,7 @@ from cache.features.backend import Backend
 from cache.features.drivers import Tasks, drive, driving_loop
 from cache.features.entries.operations import Get
 from cache.features.handle import Handle
-from cache.features.loads.operations import Reserve, StoreReserved
+from cache.features.loads.operations import ReserveLoad, StoreReserved
 from cache.features.loads.results import Result
 from cache.features.requests import Requests
 from cache.features.views import View
@@ -46,7 +46,7 @@ logger = GuardedLogger(__name__)
 
 Work = Callable[[], Coroutine[Any, Any, object]]
 
-_kept: Final[WeakValueDictionary[object, Kept]] = WeakValueDictionary()
+_kept: Final[WeakValueDictionary[object, UncommittedLoad]] = WeakValueDictionary()
 """The latest load of each `_place`."""
 
 
@@ -57,7 +57,7 @@ async def result(load: Load, at: At, transactions: Transactions, min_ttl: float)
     """
     if min_ttl < math.inf and (earlier := await _earlier(load, at, transactions, min_ttl)):
         return earlier
-    kept = Kept(load.handle, load.backend, at)
+    kept = UncommittedLoad(load.handle, load.backend, at)
     if load.database is None:  # Otherwise the value could hide a row.
         kept.right = await load.requests.ask(kept.reserve(load.tags))
     if kept.right:
@@ -74,7 +74,7 @@ async def result(load: Load, at: At, transactions: Transactions, min_ttl: float)
     return made
 
 
-def kept_here(view: View, key: Key) -> Kept | None:
+def kept_here(view: View, key: Key) -> UncommittedLoad | None:
     """Return the load of a key that waits for this thread's commit."""
     if not _kept or not (connections := open_transactions()):
         return None
@@ -90,7 +90,7 @@ async def publish(view: View, key: Key) -> None:
             await view.requests.ask(kept.store(), is_write=True)
 
 
-class Kept:
+class UncommittedLoad:
     """A load inside a transaction, and its result."""
 
     right = 0
@@ -107,7 +107,7 @@ class Kept:
     async def reserve(self, tags: tuple[str, ...]) -> int:
         """Return the key's present right to store."""
         right = self._backend.random.getrandbits(63) | 1
-        return await self._backend.run(Reserve(self._at, right, tags))
+        return await self._backend.run(ReserveLoad(self._at, right, tags))
 
     def await_commit(self, connections: Sequence[Any], store: Callable[[], None]) -> None:
         """Have the commit of all `connections` call `store`, if the result is there by then."""

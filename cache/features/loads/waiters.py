@@ -1,4 +1,4 @@
-"""`Waiter`: a caller that was not granted a load, because the key has a value or another caller loads it."""
+"""`LoadWaiter`: a caller that was not granted a load, because the key has a value or another loads it."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Final
 
 from cache.errors import CacheError, CodecError, LoaderError, StoreError
 from cache.features.backend import Backend
-from cache.features.loads.flights import CHECK_INTERVAL, FLIGHTS, Flight, Gate
-from cache.features.loads.operations import BeginLoad, Found, Outcome, Running
+from cache.features.loads.flights import CHECK_INTERVAL, FLIGHTS, Flight, ThreadGate
+from cache.features.loads.operations import BeginLoad, LoadFound, LoadOutcome, Running
 from cache.features.loads.results import Result
 from cache.features.requests import Requests
 from cache.store.addresses import At
@@ -22,12 +22,12 @@ from cache.values.unusable import Unusable
 WATCH_SECONDS: Final = 1.0
 """Seconds after which a watcher is replaced, because its loop may stand still, or be that of a parent."""
 
-_watches: Final[dict[tuple[Backend, int], Gate]] = {}
+_watches: Final[dict[tuple[Backend, int], ThreadGate]] = {}
 """For each load of another process that a caller here watches: opens when that caller has news."""
 
 
 @dataclass(eq=False, kw_only=True)
-class Waiter:
+class LoadWaiter:
     """Waits for the loads of others, and judges whether their outcomes are of use to this caller."""
 
     backend: Backend
@@ -48,7 +48,7 @@ class Waiter:
         self._needs_later_load = self.is_refresh
         self._awaited = self._replaced = 0
         self._marks: Mapping[At, int] = {}
-        self._watch: tuple[int, Gate] | None = None
+        self._watch: tuple[int, ThreadGate] | None = None
         """The attempt that it watches for this process, and the gate of those who wait behind it."""
 
     def before(self, begin: BeginLoad) -> BeginLoad:
@@ -59,7 +59,7 @@ class Waiter:
         asked = begin.at, begin.attempt, begin.tags, begin.min_ttl
         return type(begin)(*asked, self.unreadable, self._awaited, self._replaced)
 
-    async def take(self, turn: Found | Running | Outcome, own: Flight) -> Result | None:
+    async def take(self, turn: LoadFound | Running | LoadOutcome, own: Flight) -> Result | None:
         """Return the result that the backend's response leads to, or None to ask again."""
         match turn:
             case Running(attempt, False, _):
@@ -67,9 +67,9 @@ class Waiter:
             case Running(attempt, _, lease_left):
                 self.stop_watching()
                 return await self._join(attempt, lease_left)
-            case Found(value) | Outcome(bytes(value), None):
+            case LoadFound(value) | LoadOutcome(bytes(value), None):
                 return self._decoded(value)
-            case Outcome(_, error):
+            case LoadOutcome(_, error):
                 self._awaited, error = 0, error or b""
                 fingerprint = error[:FINGERPRINT_BYTES] if error.startswith(FINGERPRINTED) else b""
                 self._raise(
@@ -135,7 +135,7 @@ class Waiter:
             self.pause = min(1.5 * self.pause, CHECK_INTERVAL)
             return
         self.stop_watching()
-        mine = Gate()
+        mine = ThreadGate()
         if (gate := _watches.setdefault((self.backend, attempt), mine)) is mine:
             self._watch = attempt, mine  # It asks again at once, this time with marks.
         else:
@@ -148,7 +148,7 @@ class Waiter:
         if watch is not None:
             self._end_watch(*watch)
 
-    def _end_watch(self, attempt: int, gate: Gate) -> None:
+    def _end_watch(self, attempt: int, gate: ThreadGate) -> None:
         # A race may remove a newer watch. That costs one more watcher, which still opens its gate.
         if _watches.get((self.backend, attempt)) is gate:
             _watches.pop((self.backend, attempt), None)

@@ -14,7 +14,7 @@ CURRENT: Final[ContextVar[Waits | None]] = ContextVar("cache.load", default=None
 """The waits of the load that runs this code. Tasks that a load starts inherit it."""
 
 
-class Block:
+class Closing:
     """Calls `close` at the end of a `with` block. `contextmanager` would fail on frozen exceptions."""
 
     __slots__ = ("close",)
@@ -29,7 +29,7 @@ class Block:
         self.close()
 
 
-NO_WAIT: Final = Block(lambda: None)
+NO_WAIT: Final = Closing(lambda: None)
 
 
 class Waits:
@@ -60,17 +60,17 @@ class Waits:
                 awaited = load._awaited.copy().values()
                 pending += [inner for inner in awaited if inner.outer[-1:] == (load._label,)]
 
-    def running(self) -> Block:
+    def running(self) -> Closing:
         """Return a block whose waits belong to this load."""
-        return Block(partial(CURRENT.reset, CURRENT.set(self)))
+        return Closing(partial(CURRENT.reset, CURRENT.set(self)))
 
-    def awaited(self) -> Block:
+    def awaited(self) -> Closing:
         """Return a block in which the current load waits for this one. Raises `CacheError` for a cycle."""
         if (waiter := CURRENT.get()) is None:
             return NO_WAIT
         # The wait is recorded before the search, so that one of two threads sees both waits.
         waiter._awaited[wait := object()] = self
-        block = Block(partial(waiter._awaited.pop, wait))
+        block = Closing(partial(waiter._awaited.pop, wait))
         if waiter in reachable([self]):
             block.close()
             raise self.cycle()

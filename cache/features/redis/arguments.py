@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from cache.features.redis.numbers import NOT_WHOLE, double, whole_number
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.values.keys import INT64_MAX, INT64_MIN
 
 SYNTAX: Final = "ERR syntax error"
@@ -53,7 +53,7 @@ def integer(word: bytes) -> int:
     """
     number = whole_number(word)
     if number is None:
-        raise CommandError(NOT_WHOLE)
+        raise ReplyError(NOT_WHOLE)
     return number
 
 
@@ -78,7 +78,7 @@ def set_options(words: list[bytes], now: float) -> SetOptions:
             expiry = (word, words[at + 1])
             at += 1
         else:
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
         at += 1
     ttl = None if expiry is None else time_to_live(*expiry, now, "set")
     return SetOptions(condition=condition, wants_old=wants_old, keep_ttl=keep_ttl, ttl=ttl)
@@ -98,7 +98,7 @@ def getex_options(words: list[bytes], now: float) -> tuple[bool, float | None]:
         case [unit, amount] if unit in UNITS:
             return True, time_to_live(unit, amount, now, "getex")
         case _:
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
 
 
 def time_to_live(unit: bytes, amount: bytes, now: float, command: str) -> float:
@@ -125,7 +125,7 @@ def _seconds(unit: bytes, amount: bytes, now: float, command: str, *, least: int
     milliseconds = number * scale
     beyond = INT64_MAX if is_instant else INT64_MAX - int(now * 1000)
     if number < least or not INT64_MIN <= milliseconds <= beyond:
-        raise CommandError(f"ERR invalid expire time in '{command}' command")
+        raise ReplyError(f"ERR invalid expire time in '{command}' command")
     seconds = milliseconds / 1000
     return seconds - now if is_instant else seconds
 
@@ -140,12 +140,12 @@ def expire_condition(words: list[bytes]) -> str:
     for word in words:
         option = word.upper()
         if option not in (b"NX", b"XX", b"GT", b"LT"):
-            raise CommandError(f"ERR Unsupported option {word.decode(errors='replace')}")
+            raise ReplyError(f"ERR Unsupported option {word.decode(errors='replace')}")
         given[option.decode()] = None
     if "NX" in given and len(given) > 1:
-        raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
+        raise ReplyError("ERR NX and XX, GT or LT options at the same time are not compatible")
     if "GT" in given and "LT" in given:
-        raise CommandError("ERR GT and LT options at the same time are not compatible")
+        raise ReplyError("ERR GT and LT options at the same time are not compatible")
     return " ".join(given)
 
 
@@ -157,7 +157,7 @@ def scan_options(words: list[bytes]) -> ScanOptions:
     """
     pattern, count, kind = None, 10, None
     if len(words) % 2:
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     for option, word in zip(words[::2], words[1::2], strict=True):
         match option.upper():
             case b"MATCH":
@@ -165,25 +165,25 @@ def scan_options(words: list[bytes]) -> ScanOptions:
             case b"COUNT":
                 count = integer(word)
                 if count < 1:
-                    raise CommandError(SYNTAX)
+                    raise ReplyError(SYNTAX)
             case b"TYPE":
                 kind = word.lower()
             case _:
-                raise CommandError(SYNTAX)
+                raise ReplyError(SYNTAX)
     return ScanOptions(pattern=pattern, count=count, type=kind)
 
 
 def cursor_of(word: bytes) -> int:
-    """Parse the cursor of a scan, or raise `CommandError`."""
+    """Parse the cursor of a scan, or raise `ReplyError`."""
     if not word.isdigit() or len(word) > 20 or int(word) >> 64:
-        raise CommandError("ERR invalid cursor")
+        raise ReplyError("ERR invalid cursor")
     return int(word)
 
 
 def database_of(word: bytes) -> int:
-    """Parse the index of a database, or raise `CommandError`."""
+    """Parse the index of a database, or raise `ReplyError`."""
     if not 0 <= (index := integer(word)) < DATABASES:
-        raise CommandError("ERR DB index is out of range")
+        raise ReplyError("ERR DB index is out of range")
     return index
 
 
@@ -196,19 +196,19 @@ def copy_options(words: list[bytes]) -> tuple[int | None, bool]:
         elif option.upper() == b"DB" and (index := next(options, None)) is not None:
             database = database_of(index)
         else:
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
     return database, replaces
 
 
 def timeout_of(word: bytes) -> float:
-    """Parse the seconds of a blocking command, where 0 means for ever, or raise `CommandError`."""
+    """Parse the seconds of a blocking command, where 0 means for ever, or raise `ReplyError`."""
     seconds = double(word, "ERR timeout is not a float or out of range")
     if seconds < 0:
-        raise CommandError("ERR timeout is negative")
+        raise ReplyError("ERR timeout is negative")
     return seconds or math.inf
 
 
 def check_flush(words: list[bytes]) -> None:
-    """Raise `CommandError` unless `FLUSHDB` or `FLUSHALL` has at most `ASYNC` or `SYNC`."""
+    """Raise `ReplyError` unless `FLUSHDB` or `FLUSHALL` has at most `ASYNC` or `SYNC`."""
     if len(words) > 2 or (len(words) == 2 and words[1].upper() not in (b"ASYNC", b"SYNC")):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)

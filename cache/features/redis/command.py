@@ -6,13 +6,13 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from cache.features.redis.database import Database
-from cache.features.redis.replies import CommandError, Reply, SetReply, SimpleString
+from cache.features.redis.database import RedisDatabase
+from cache.features.redis.replies import Reply, ReplyError, SetReply, SimpleString
 
 CommandHandler = Callable[[Any, list[bytes]], Reply | Coroutine[Any, Any, Reply]]
 """Executes a command at the port, given its `Client` and its words. Returns a coroutine if it waits."""
 
-Apply = Callable[[Database, list[bytes]], Reply]
+Apply = Callable[[RedisDatabase, list[bytes]], Reply]
 """Executes a command on the rows of a transaction."""
 
 FindKeys = Callable[[list[bytes]], list[bytes]]
@@ -157,10 +157,10 @@ def command(
 
 
 def find(table: Mapping[bytes, RespCommand], words: list[bytes]) -> RespCommand:
-    """Return the row of a call, or raise `CommandError` if it is unknown or has the wrong arity."""
+    """Return the row of a call, or raise `ReplyError` if it is unknown or has the wrong arity."""
     row = table.get(words[0].lower())
     if row is None:
-        raise CommandError(_unknown(words))
+        raise ReplyError(_unknown(words))
     if row.subcommands and len(words) > 1:
         found = row.subcommands.get(words[1].lower())
         if found is None:
@@ -168,7 +168,7 @@ def find(table: Mapping[bytes, RespCommand], words: list[bytes]) -> RespCommand:
             return replace(row, handler=lambda client, words: lines)
         row = found
     if not row.admits(len(words)):
-        raise CommandError(f"ERR wrong number of arguments for '{row.name}' command")
+        raise ReplyError(f"ERR wrong number of arguments for '{row.name}' command")
     return row
 
 
@@ -187,11 +187,11 @@ def _shown(word: bytes, limit: int) -> str:
 
 
 def _help(row: RespCommand, words: list[bytes]) -> Reply:
-    """Reply to the subcommand `HELP`, or raise `CommandError` for an unknown subrow."""
+    """Reply to the subcommand `HELP`, or raise `ReplyError` for an unknown subrow."""
     container = row.name.upper()
     if words[1].lower() != b"help" or len(words) > 2:
         unknown = _shown(words[1], SHOWN_BYTES_MAX)
-        raise CommandError(f"ERR unknown subcommand '{unknown}'. Try {container} HELP.")
+        raise ReplyError(f"ERR unknown subcommand '{unknown}'. Try {container} HELP.")
     lines = [f"{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
     for name, one in row.subcommands.items():
         lines += [name.decode().upper(), f"    {one.summary}"]

@@ -1,4 +1,4 @@
-"""`Database`: the keys of one Redis database, as a command sees them inside a transaction."""
+"""`RedisDatabase`: the keys of one Redis database, as a command sees them inside a transaction."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from cache.errors import CodecError, OverloadedError, RemoteProtocolError, WrongTypeError
 from cache.features.collections.rows import CollectionRows
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.features.redis.values import WRONG_TYPE, text_of, to_key
 from cache.store.addresses import SLOT_SHIFT, At, database_slot, locate, locate_in_cluster
 from cache.store.member_rows import MemberRows
@@ -41,7 +41,7 @@ class Context(Struct, frozen=True, array_like=True):
     reply_bytes_max: int
 
 
-class Database:
+class RedisDatabase:
     """One map in one transaction. Keys are the bytes that the client sent.
 
     Args:
@@ -85,18 +85,18 @@ class Database:
         return entry
 
     def read(self, key: bytes) -> tuple[bytes | None, Entry | None]:
-        """Return a key's string and its entry. Raise `CommandError` if it holds another type."""
+        """Return a key's string and its entry. Raise `ReplyError` if it holds another type."""
         entry = self.entry(key)
         return None if entry is None else text_of(value_of(entry)), entry
 
     def open(self, kind: type[C], key: bytes) -> C:
-        """Return a key's collection, which may be empty. Raise `CommandError` if it holds another type."""
+        """Return a key's collection, which may be empty. Raise `ReplyError` if it holds another type."""
         if self.idle_seconds < math.inf:
             self.entry(key)
         try:
             return kind(self.rows, self.at(key), self.now, self.context.ttl)
         except WrongTypeError:
-            raise CommandError(WRONG_TYPE) from None
+            raise ReplyError(WRONG_TYPE) from None
 
     def replace(self, kind: type[C], key: bytes) -> C:
         """Remove whatever a key holds, and return an empty collection in its place."""
@@ -165,9 +165,9 @@ class Database:
         return self.rows.remove(self.at(key), self.now) is not None
 
     def check_length(self, size: int) -> None:
-        """Raise `CommandError` if no string may grow to this size."""
+        """Raise `ReplyError` if no string may grow to this size."""
         if size > self.context.value_bytes_max:
-            raise CommandError(TOO_LONG)
+            raise ReplyError(TOO_LONG)
 
     def charge(self, size: int) -> None:
         """Count handled bytes, and end the transaction once they are too many."""

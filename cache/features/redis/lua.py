@@ -19,9 +19,9 @@ import msgpack
 
 from cache.errors import CacheError, CodecError
 from cache.features.redis.replies import (
-    CommandError,
     ErrorReply,
     Reply,
+    ReplyError,
     SimpleString,
     in_resp2,
 )
@@ -51,19 +51,19 @@ def digest(script: bytes) -> bytes:
 
 
 def check(script: bytes) -> None:
-    """Raise `CommandError` unless a script compiles."""
+    """Raise `ReplyError` unless a script compiles."""
     flags_of(script)
     ScriptRun(lambda words: None, SECONDS_MAX).run(script, None, None)
 
 
 def flags_of(script: bytes) -> set[bytes]:
-    """Return the flags of a first line such as `#!lua flags=no-writes`, or raise `CommandError`."""
+    """Return the flags of a first line such as `#!lua flags=no-writes`, or raise `ReplyError`."""
     if not script.startswith(b"#!"):
         return set()
     line = re.match(rb"#!lua(?:[ \t]+flags=(\S*))?[ \t\r]*\n", script)
     if line is None or not (flags := set((line[1] or b"").split(b",")) - {b""}) <= FLAGS:
         known = b",".join(sorted(FLAGS)).decode()
-        raise CommandError(f"ERR invalid shebang; use '#!lua', or that with some of flags={known}")
+        raise ReplyError(f"ERR invalid shebang; use '#!lua', or that with some of flags={known}")
     return flags
 
 
@@ -71,7 +71,7 @@ def _lupa() -> Any:
     try:
         return import_module("lupa.lua51")
     except ImportError:
-        raise CommandError(NO_LUA) from None
+        raise ReplyError(NO_LUA) from None
 
 
 @functools.cache
@@ -146,8 +146,8 @@ class ScriptRun:
             return self._reply(result, 0)
         text = result[:1024].decode(errors="replace")
         if status == b"syntax":
-            raise CommandError(f"ERR Error compiling script (new function): {text}")
-        raise CommandError(f"{text} script: {digest(script).decode()}")
+            raise ReplyError(f"ERR Error compiling script (new function): {text}")
+        raise ReplyError(f"{text} script: {digest(script).decode()}")
 
     def _serve(self, what: bytes, *values: Any) -> bool:
         """Put the answer to the sandbox's request into the box. Return False to end the script.
@@ -163,7 +163,7 @@ class ScriptRun:
                 self._box[1], self._box[2] = self._answer(what, values), None
             except (RecursionError, msgpack.StackError):
                 raise _too_deep() from None
-            except (CommandError, ValueError, TypeError, OverflowError) as error:
+            except (ReplyError, ValueError, TypeError, OverflowError) as error:
                 if isinstance(error, CacheError):
                     raise
                 self._box[1], self._box[2] = None, str(error).encode()
@@ -270,7 +270,7 @@ class ScriptRun:
         if self._lupa.lua_type(value) != "table":
             if not is_null or is_null(value):
                 return None
-            raise CommandError("Cannot serialise this type")
+            raise ReplyError("Cannot serialise this type")
         fields = {_key(key): self._plain(one, is_null, depth + 1) for key, one in value.items()}
         if is_null:
             return _for_json(fields)
@@ -299,7 +299,7 @@ class ScriptRun:
 
 def _key(key: Any) -> Any:
     if type(key) not in (bytes, str, int, float) or (type(key) is float and math.isnan(key)):
-        raise CommandError("table key must be a number or string")
+        raise ReplyError("table key must be a number or string")
     return key
 
 
@@ -307,14 +307,14 @@ def _for_json(fields: dict[Any, object]) -> object:
     """Return a table as an array or an object, by the rules of Lua CJSON."""
     if fields and all(not isinstance(key, bytes) and key >= 1 and key % 1 == 0 for key in fields):
         if (length := int(max(fields))) > max(10, 2 * len(fields)):
-            raise CommandError("Cannot serialise table: excessively sparse array")
+            raise ReplyError("Cannot serialise table: excessively sparse array")
         return [fields.get(index + 1) for index in range(length)]
     named = {
         key.decode(errors="surrogateescape") if isinstance(key, bytes) else f"{key:.14g}": one
         for key, one in fields.items()
     }
     if len(named) < len(fields):
-        raise CommandError("Cannot serialise table: two keys have the same text")
+        raise ReplyError("Cannot serialise table: two keys have the same text")
     return named
 
 
@@ -326,17 +326,17 @@ def _unpack(data: bytes) -> list[object]:
         while reader.tell() < len(data):
             found.append(reader.unpack())
     except msgpack.OutOfData:
-        raise CommandError("Missing bytes in input.") from None
+        raise ReplyError("Missing bytes in input.") from None
     except msgpack.FormatError:
-        raise CommandError("Bad data format in input.") from None
+        raise ReplyError("Bad data format in input.") from None
     return found
 
 
 def _words(values: Any) -> list[bytes]:
     if not values:
-        raise CommandError("ERR Please specify at least one argument for this redis lib call")
+        raise ReplyError("ERR Please specify at least one argument for this redis lib call")
     if not all(type(one) in (bytes, int, float) for one in values):
-        raise CommandError("ERR Lua redis lib command arguments must be strings or integers")
+        raise ReplyError("ERR Lua redis lib command arguments must be strings or integers")
     return [one if isinstance(one, bytes) else b"%.17g" % one for one in values]
 
 

@@ -12,7 +12,7 @@ from decimal import Decimal, localcontext
 from fractions import Fraction
 from typing import Final
 
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.values.keys import INT64_MAX, INT64_MIN
 
 NOT_WHOLE: Final = "ERR value is not an integer or out of range"
@@ -61,30 +61,30 @@ def add_floats(one: Fraction, other: Fraction) -> Fraction:
 
 
 def sum_of_integers(one: int, other: int) -> int:
-    """Return the sum, or raise `CommandError` if it exceeds 64 bits."""
+    """Return the sum, or raise `ReplyError` if it exceeds 64 bits."""
     if not INT64_MIN <= one + other <= INT64_MAX:
-        raise CommandError("ERR increment or decrement would overflow")
+        raise ReplyError("ERR increment or decrement would overflow")
     return one + other
 
 
 def sum_of_floats(held: bytes, delta: bytes, not_float: str = NOT_FLOAT) -> bytes:
-    """Return the text of a sum. Raise `CommandError`, with `not_float` if `held` is no number."""
+    """Return the text of a sum. Raise `ReplyError`, with `not_float` if `held` is no number."""
     if is_infinite(delta):
-        raise CommandError(NOT_FINITE)
+        raise ReplyError(NOT_FINITE)
     number, added = float_number(held), float_number(delta)
     if number is None or added is None:
-        raise CommandError(NOT_FLOAT if added is None else not_float)
+        raise ReplyError(NOT_FLOAT if added is None else not_float)
     total = float_text(add_floats(number, added))
     if len(total) > FLOAT_BYTES_MAX:
-        raise CommandError(NOT_FINITE)
+        raise ReplyError(NOT_FINITE)
     return total
 
 
 def double(text: bytes, error: str = NOT_FLOAT) -> float:
-    """Parse a 64-bit float, which may be infinite, or raise `CommandError`."""
+    """Parse a 64-bit float, which may be infinite, or raise `ReplyError`."""
     if is_infinite(text) or (_FLOAT.fullmatch(text) and math.isfinite(float(text))):
         return float(text)
-    raise CommandError(error)
+    raise ReplyError(error)
 
 
 def float_text(number: Fraction) -> bytes:

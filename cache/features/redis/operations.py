@@ -7,7 +7,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from cache.features.redis.data.table import apply
-from cache.features.redis.database import Context, Database, require
+from cache.features.redis.database import Context, RedisDatabase, require
 from cache.features.redis.replies import OK, RESP2, ErrorReply, encode, size_bytes
 from cache.store.operation import Operation
 from cache.store.rows import Rows
@@ -39,7 +39,7 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
     is_edit = True
 
     def apply(self, rows: Rows, now: float) -> CommandResults | None:
-        db = Database(rows, now, self.at, self.context)
+        db = RedisDatabase(rows, now, self.at, self.context)
         if self.writes and rows.settings.has_rules:
             db.idle_seconds = rows.settings.rules(db.name).max_idle
         db.is_pipeline, db.is_full = self.is_pipeline, self.writes and not rows.has_room()
@@ -50,7 +50,7 @@ class RunCommands(Operation[CommandResults | None], frozen=True):
             require(size, self.context.value_bytes_max, what)
         return outcome
 
-    def run_on(self, db: Database) -> CommandResults | None:
+    def run_on(self, db: RedisDatabase) -> CommandResults | None:
         """Run the commands, or raise `CodecError` if they exceed a limit."""
         for key, version in self.watched:
             if apply(db, [b"step.version", key]) != version:

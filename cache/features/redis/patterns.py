@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.values.globs import expression
 
 PATTERN_BYTES_MAX: Final = 4096
@@ -25,7 +25,7 @@ def matcher(pattern: bytes) -> Callable[[bytes], bool]:
         CommandError: the pattern is too long.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise CommandError(f"ERR pattern of {len(pattern)} bytes is over {PATTERN_BYTES_MAX}")
+        raise ReplyError(f"ERR pattern of {len(pattern)} bytes is over {PATTERN_BYTES_MAX}")
     compiled = re.compile(expression(pattern.decode("latin-1")).encode("latin-1"), re.DOTALL)
     return lambda text: compiled.fullmatch(text) is not None
 

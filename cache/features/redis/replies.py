@@ -101,7 +101,7 @@ RESP3: Final = 3
 _NULL: Final = {RESP2: b"$-1\r\n", RESP3: b"_\r\n"}
 
 
-class CommandError(Exception):
+class ReplyError(Exception):
     """A command failed and changed nothing. The text, which starts with the error code, is the reply."""
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from cache.errors import CodecError
 from cache.features.collections.names import TEXT
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.values.codec import RAW, decode_value
 from cache.values.msgpack_extensions import without_numpy
 
@@ -61,7 +61,7 @@ def text_of(value: object) -> bytes:
     """
     text = as_text(value)
     if text is None:
-        raise CommandError(WRONG_TYPE)
+        raise ReplyError(WRONG_TYPE)
     return text
 
 

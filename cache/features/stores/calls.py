@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from cache.errors import IndeterminateError, OperationTimeoutError, StoreError, WrongLoopError
 from cache.features.drivers import Tasks, is_blocking
 from cache.features.stores.config import StoreConfig
-from cache.features.stores.operations import Pending
+from cache.features.stores.operations import PendingWrite
 from cache.runtime.threads import running_loop
 from cache.store.addresses import At
 from cache.values.codec import decode_key
@@ -29,7 +29,7 @@ ABANDONED_MAX: Final = 64
 """Calls that may ignore their cancellation, before further ones are refused."""
 
 
-class Home:
+class StoreLoop:
     """The event loop on which a cache calls its stores, because their connections belong to one loop.
 
     It is the loop of the first async caller. Blocking callers without one get `background()`. So do all
@@ -113,8 +113,8 @@ class Home:
         )
 
 
-class Calls:
-    """The calls of one store. They must run on the cache's `Home`."""
+class StoreCalls:
+    """The calls of one store. They must run on the cache's `StoreLoop`."""
 
     def __init__(self, name: str, config: StoreConfig, tasks: Tasks) -> None:
         self._name = name
@@ -144,7 +144,7 @@ class Calls:
         except Exception as error:
             raise self.error(error, "load") from error
 
-    async def write(self, writes: Mapping[At, Pending]) -> None:
+    async def write(self, writes: Mapping[At, PendingWrite]) -> None:
         """Store values, or delete rows, but not both. Raises the store's own error."""
         store, decode = self._config.store, self.codec.decode
         versions = {decode_key(at[1]): pending.version for at, pending in writes.items()}

@@ -1,4 +1,4 @@
-"""`Database`: the steps that reads and writes take on a map with a store. `operations.py` has the states."""
+"""`MapDatabase`: the steps of reads and writes on a map with a store. `operations.py` has the states."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from cache.errors import CacheError, CodecError, IndeterminateError, OverloadedE
 from cache.features.backend import Backend, run_each
 from cache.features.entries.operations import Put
 from cache.features.loads.results import Loaded, Result
-from cache.features.stores.calls import Calls, Home, is_unknown
+from cache.features.stores.calls import StoreCalls, StoreLoop, is_unknown
 from cache.features.stores.config import BEHIND, StoreConfig
 from cache.features.stores.flusher import Flusher, batches
 from cache.features.stores.operations import (
     QUEUED_TTL,
     Abort,
-    Finish,
+    FinishWrite,
     KeyEdit,
-    Pending,
+    PendingWrite,
     Postpone,
     ReadPending,
     Stage,
@@ -38,16 +38,16 @@ WAIT_STEP: Final = 0.02
 """Seconds between two looks at a key that waits for the database."""
 
 
-class Database:
+class MapDatabase:
     """The store of one map, in one process."""
 
-    def __init__(self, backend: Backend, name: str, config: StoreConfig, home: Home) -> None:
+    def __init__(self, backend: Backend, name: str, config: StoreConfig, home: StoreLoop) -> None:
         self.config = config
         self.reads = config.read
         self._backend = backend
         self._name = name
         self._home = home
-        self._calls = Calls(name, config, backend.tasks)
+        self._calls = StoreCalls(name, config, backend.tasks)
         self.flusher = Flusher(backend, name, config, self._calls)
         self._lease = 2 * backend.timeout + config.timeout + 2
         """Seconds that a write can take: its waits, its retries, and a last call that hangs."""
@@ -125,7 +125,7 @@ class Database:
         """Run edits of distinct keys, and return the result or the error of each."""
         await (self._home.settle() if self.config.write == BEHIND else self._home.check())
         outcomes: dict[At, Any] = {}
-        intents: dict[At, Pending] = {}
+        intents: dict[At, PendingWrite] = {}
         deadline = self._backend.monotonic() + self._backend.timeout
         try:
             # Two batches that took their keys in different orders would wait for each other.
@@ -208,7 +208,7 @@ class Database:
             self._unflushed = 0
             self.flusher.hurry()
 
-    async def _write_through(self, intents: Mapping[At, Pending]) -> dict[At, CacheError]:
+    async def _write_through(self, intents: Mapping[At, PendingWrite]) -> dict[At, CacheError]:
         """Call the database and end the intents. Return the errors of those that failed."""
         backend, failed = self._backend, dict[At, CacheError]()
         deadline, left = backend.monotonic() + backend.timeout, list(batches(self.config, intents))
@@ -219,7 +219,7 @@ class Database:
                 left += [{at: intent} for at, intent in batch.items()]
                 continue
             ends: list[Operation[Any]] = [
-                Finish(at, one.version)
+                FinishWrite(at, one.version)
                 if error is None
                 else Postpone(at, one.version, 0.0)
                 if is_doubtful
@@ -241,7 +241,7 @@ class Database:
         return failed
 
     async def _write(
-        self, batch: Mapping[At, Pending], deadline: float
+        self, batch: Mapping[At, PendingWrite], deadline: float
     ) -> tuple[Exception | None, bool]:
         """Repeat a call while its outcome is unknown. Return its last error, and whether any was unknown."""
         failure: Exception = TimeoutError("earlier keys of the batch took all the time")

@@ -12,9 +12,9 @@ from typing import Final
 
 from cache.errors import CacheError
 from cache.features.backend import Backend, run_each
-from cache.features.stores.calls import Calls, is_unknown
+from cache.features.stores.calls import StoreCalls, is_unknown
 from cache.features.stores.config import StoreConfig, overrides
-from cache.features.stores.operations import CountPending, Finish, Pending, Postpone, Take
+from cache.features.stores.operations import CountPending, FinishWrite, PendingWrite, Postpone, Take
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.logs import GuardedLogger
 from cache.store.addresses import At
@@ -26,7 +26,9 @@ LOOK_INTERVAL: Final = 0.25
 """The longest time between two looks for writes that are due."""
 
 
-def batches(config: StoreConfig, writes: Mapping[At, Pending]) -> Iterator[dict[At, Pending]]:
+def batches(
+    config: StoreConfig, writes: Mapping[At, PendingWrite]
+) -> Iterator[dict[At, PendingWrite]]:
     """Group writes into calls. Without a batch method, a failure would leave a batch half done."""
     for method, deletes in (("store_many", False), ("delete_many", True)):
         group = {
@@ -41,7 +43,7 @@ def batches(config: StoreConfig, writes: Mapping[At, Pending]) -> Iterator[dict[
 class Flusher:
     """The flusher of one map in one process."""
 
-    def __init__(self, backend: Backend, name: str, config: StoreConfig, calls: Calls) -> None:
+    def __init__(self, backend: Backend, name: str, config: StoreConfig, calls: StoreCalls) -> None:
         self._backend = backend
         self._name = name
         self._config = config
@@ -84,7 +86,7 @@ class Flusher:
 
     async def flush(self, *, retries_early: bool = False) -> bool:
         """Store one batch, and return whether the database has taken any write."""
-        writes: dict[At, Pending] = {}
+        writes: dict[At, PendingWrite] = {}
         backend, wanted = self._backend, self._config.batch_max >> self._failures or 1
         lease = 2 * (self._config.timeout + 1)
         parts = [counting.at for counting, (count, _) in await self.counts() if count]
@@ -113,15 +115,17 @@ class Flusher:
                     await self._postpone(batch, error)
                 else:
                     has_stored, self._failures = True, 0
-                    await run_each(backend, [Finish(at, one.version) for at, one in batch.items()])
+                    await run_each(
+                        backend, [FinishWrite(at, one.version) for at, one in batch.items()]
+                    )
                 for at in batch:
                     del writes[at]
         finally:
             for at in writes:
-                backend.send(Finish(at, 0))
+                backend.send(FinishWrite(at, 0))
         return has_stored and not is_down
 
-    async def _postpone(self, batch: Mapping[At, Pending], error: Exception) -> None:
+    async def _postpone(self, batch: Mapping[At, PendingWrite], error: Exception) -> None:
         for at, pending in batch.items():
             seconds = self._backoff(pending.failures) * self._backend.random.uniform(0.5, 1.0)
             if await self._backend.run(Postpone(at, pending.version, seconds)):

@@ -45,7 +45,7 @@ KeyEdit = Put | PutIf | Remove | Increment | Hit | Swap
 """The edits of one key."""
 
 
-class Pending(Struct, array_like=True):
+class PendingWrite(Struct, array_like=True):
     """A write of one key on its way to the database. A value of None deletes the row."""
 
     state: Literal["claimed", "intent", "queued"]
@@ -59,15 +59,15 @@ class Pending(Struct, array_like=True):
     failures: int = 0
 
 
-_decode = Decoder(Pending).decode
+_decode = Decoder(PendingWrite).decode
 
 
-def _read(rows: Rows, at: At, now: float) -> Pending | None:
+def _read(rows: Rows, at: At, now: float) -> PendingWrite | None:
     record = rows.records.get(PENDING + at[0], at[1], now)
     return None if record is None else _decode(record)
 
 
-def write_pending(rows: Rows, at: At, pending: Pending) -> None:
+def write_pending(rows: Rows, at: At, pending: PendingWrite) -> None:
     """Store a key's record."""
     rows.records.put(PENDING + at[0], at[1], encode(pending), due=pending.due)
 
@@ -77,36 +77,36 @@ def _remove(rows: Rows, at: At) -> None:
     rows.signal(at)
 
 
-def _is_held(rows: Rows, pending: Pending, now: float) -> bool:
+def _is_held(rows: Rows, pending: PendingWrite, now: float) -> bool:
     return pending.held_until > now and rows.is_alive(pending.holder)
 
 
-def _hold(rows: Rows, pending: Pending, lease: float, now: float) -> Pending:
+def _hold(rows: Rows, pending: PendingWrite, lease: float, now: float) -> PendingWrite:
     pending.holder, pending.held_until, pending.due = rows.caller, now + lease, now + HOLDER_CHECK
     return pending
 
 
-def _change(rows: Rows, at: At, pending: Pending, now: float) -> None:
+def _change(rows: Rows, at: At, pending: PendingWrite, now: float) -> None:
     if pending.value is None:
         rows.remove(at, now)
     else:
         rows.put(at, pending.value, pending.expiry, pending.tags, now)
 
 
-class _Draft:
+class _EditDraft:
     """Stands in for `Rows`, and keeps the change that an edit makes."""
 
     def __init__(self, rows: Rows, now: float, loaded: Entry | None) -> None:
         self.use, self.expiry, self.touch = rows.use, rows.expiry, rows.touch
         self.get = rows.get if loaded is None else lambda *_: loaded
         self._version = rows.new_version(now)
-        self.change: Pending | None = None
+        self.change: PendingWrite | None = None
 
     def put(self, at: At, value: bytes, expiry: float, tags: Sequence[str], now: float) -> None:
-        self.change = Pending("intent", self._version, value, expiry, tuple(tags))
+        self.change = PendingWrite("intent", self._version, value, expiry, tuple(tags))
 
     def remove(self, at: At, now: float) -> Entry | None:
-        self.change = Pending("intent", self._version)
+        self.change = PendingWrite("intent", self._version)
         return self.get(at, now)
 
 
@@ -116,7 +116,7 @@ class Staged(Struct, Generic[R], frozen=True):
     step: Literal["done", "wait", "load", "store"]
     """The caller's next step."""
     result: R | None = None
-    pending: Pending | None = None
+    pending: PendingWrite | None = None
 
 
 class Stage(Operation[Staged[Any]], frozen=True):
@@ -165,17 +165,22 @@ class Stage(Operation[Staged[Any]], frozen=True):
                 terms = encode(list(map(tag_term, row.tags)))
                 loaded = Entry(0, at[1], row.value, end, end, self.claim, terms)
             elif pending is None and not is_claimed:
-                claim = _hold(rows, Pending("claimed", rows.new_version(now)), self.lease, now)
+                claim = _hold(rows, PendingWrite("claimed", rows.new_version(now)), self.lease, now)
                 write_pending(rows, at, claim)
                 return Staged("load", pending=claim)
-        draft = _Draft(rows, now, loaded)
+        draft = _EditDraft(rows, now, loaded)
         result = self.edit.apply(cast(Rows, draft), now)
         if (change := draft.change) is None:
             return Staged("done", result)
         return self._record(rows, change, pending, result, now)
 
     def _record(
-        self, rows: Rows, change: Pending, earlier: Pending | None, result: object, now: float
+        self,
+        rows: Rows,
+        change: PendingWrite,
+        earlier: PendingWrite | None,
+        result: object,
+        now: float,
     ) -> Staged[Any]:
         rows.settings.check_size(self.at[0], len(change.value or b""))
         if self.mode is not None and earlier is None:
@@ -217,16 +222,16 @@ class Adopt(Operation[None], frozen=True):
             write_pending(rows, self.at, pending)
 
 
-class ReadPending(Operation[Pending | None], frozen=True):
+class ReadPending(Operation[PendingWrite | None], frozen=True):
     """Returns a key's record."""
 
     writes = False
 
-    def apply(self, rows: Rows, now: float) -> Pending | None:
+    def apply(self, rows: Rows, now: float) -> PendingWrite | None:
         return _read(rows, self.at, now)
 
 
-class Finish(Operation[None], frozen=True):
+class FinishWrite(Operation[None], frozen=True):
     """Ends the work on a write that the database has. The version 0 only lets go of the record."""
 
     version: int
@@ -297,7 +302,7 @@ class CountPending(Operation[tuple[int, bool]], frozen=True):
         return rows.records.count(space), bool(rows.records.due(space, now, 1))
 
 
-class Take(Operation[dict[bytes, Pending]], frozen=True):
+class Take(Operation[dict[bytes, PendingWrite]], frozen=True):
     """Holds and returns up to `limit` of a part's writes that nobody holds, by key, the longest due first."""
 
     limit: int
@@ -307,8 +312,8 @@ class Take(Operation[dict[bytes, Pending]], frozen=True):
     is_wide = True
     frees = True
 
-    def apply(self, rows: Rows, now: float) -> dict[bytes, Pending]:
-        taken: dict[bytes, Pending] = {}
+    def apply(self, rows: Rows, now: float) -> dict[bytes, PendingWrite]:
+        taken: dict[bytes, PendingWrite] = {}
         for key, record in rows.records.due(
             PENDING + self.at[0], math.inf, self.limit + LOOK_AHEAD
         ):

@@ -22,7 +22,7 @@ from cache.features.drivers import is_blocking
 from cache.features.streams import Stream
 from cache.store.addresses import TOPICS, At, locate
 from cache.store.operation import Operation
-from cache.store.records import Message
+from cache.store.records import LogMessage
 from cache.store.rows import Rows
 from cache.values.codec import decode_value, encode_value
 from cache.values.globs import check_ranges, expression
@@ -163,14 +163,14 @@ class Unsubscribe(Operation[None], frozen=True):
         _remove(rows, self.at[1] + self.id)
 
 
-class Receive(Operation[list[Message] | None], frozen=True):
+class Receive(Operation[list[LogMessage] | None], frozen=True):
     """Returns a listener's next message, or None if the listener is unknown."""
 
     id: bytes
     after: bytes
     writes = False
 
-    def apply(self, rows: Rows, now: float) -> list[Message] | None:
+    def apply(self, rows: Rows, now: float) -> list[LogMessage] | None:
         if (record := rows.records.get(LISTENERS, self.at[1] + self.id, now)) is None:
             return None
         listener = _listener(record)
@@ -246,13 +246,13 @@ class Subscription(Stream[TopicMessage]):
         self._backend.subscriptions.pop(self._id, None)
         self._backend.send(Unsubscribe(at, self._id))
 
-    async def _fetch(self, at: At, after: bytes) -> list[Message]:
+    async def _fetch(self, at: At, after: bytes) -> list[LogMessage]:
         messages = await self._backend.run(Receive(at, self._id, after))
         if messages is None and self._state == "open":  # The store has begun anew.
-            return [Message(await self._open(at), b"", None)]
+            return [LogMessage(await self._open(at), b"", None)]
         return messages or []
 
-    def _take(self, at: At, message: Message) -> TopicMessage | None:
+    def _take(self, at: At, message: LogMessage) -> TopicMessage | None:
         self.missed += 1 if message.missed is None else message.missed
         if not message.value:  # The first message of a log only names it.
             return None

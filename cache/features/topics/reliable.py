@@ -12,7 +12,7 @@ from cache.features.streams import FETCH, Stream, pack_position, unpack_position
 from cache.features.topics.plain import Topic, check_counts, check_topic
 from cache.store.addresses import At
 from cache.store.operation import Operation
-from cache.store.records import PLACE, Message, number_of
+from cache.store.records import PLACE, LogMessage, number_of
 from cache.store.rows import Rows
 from cache.values.codec import decode_value, encode_value
 
@@ -44,7 +44,7 @@ def log_of(at: At) -> str:
     return f"reliable:{at[1].decode()}"
 
 
-class Append(Operation[bytes], frozen=True):
+class AppendMessage(Operation[bytes], frozen=True):
     """Appends a message, and returns its place."""
 
     value: bytes
@@ -59,14 +59,14 @@ class Append(Operation[bytes], frozen=True):
         )
 
 
-class ReadLog(Operation[tuple[list[Message], bytes]], frozen=True):
+class ReadLog(Operation[tuple[list[LogMessage], bytes]], frozen=True):
     """Returns the messages after a place, and the end of the log."""
 
     after: bytes
     limit: int
     writes = False
 
-    def apply(self, rows: Rows, now: float) -> tuple[list[Message], bytes]:
+    def apply(self, rows: Rows, now: float) -> tuple[list[LogMessage], bytes]:
         return rows.logs.read(log_of(self.at), self.after, self.limit), rows.logs.end(
             log_of(self.at)
         )
@@ -95,10 +95,10 @@ class ReliableSubscription(Stream[ReliableMessage]):
             _, self._read = await self._backend.run(ReadLog(at, b"", 0))
         return self._read
 
-    async def _fetch(self, at: At, after: bytes) -> list[Message]:
+    async def _fetch(self, at: At, after: bytes) -> list[LogMessage]:
         return (await self._backend.run(ReadLog(at, after, FETCH)))[0]
 
-    def _take(self, at: At, message: Message) -> ReliableMessage | None:
+    def _take(self, at: At, message: LogMessage) -> ReliableMessage | None:
         if not message.value:  # A split has healed. The next message tells of the gap.
             self._missed = 1
             return None
@@ -131,7 +131,7 @@ class ReliableTopic:
         """
         encoded = encode_value(value, notes=False)
         self._backend.check_size(len(encoded))
-        return (await self._backend.run(Append(self._at, encoded, *self._capacity))).hex()
+        return (await self._backend.run(AppendMessage(self._at, encoded, *self._capacity))).hex()
 
     def subscribe(self, after: str | None = None) -> ReliableSubscription:
         """Return a subscription, to be entered: `async with topic.subscribe() as messages`.

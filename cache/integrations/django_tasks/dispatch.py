@@ -20,13 +20,13 @@ from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
+from cache.database.jobs.errors import is_final
+from cache.database.jobs.queries import ReadCall
+from cache.database.jobs.rows import RunState
+from cache.database.jobs.values import Failure
 from cache.durable import App, AppConfig, SyncApp, Workers, call_id
-from cache.durable.data.queries import ReadCall
-from cache.durable.data.rows import RunState
-from cache.durable.errors import is_final
 from cache.durable.supervisor.loading import configure
 from cache.durable.tasks import BaseTask
-from cache.durable.values import Failure
 from cache.errors import ConfigError
 from cache.integrations.django_tasks import results
 

@@ -13,8 +13,8 @@ from django.tasks.exceptions import InvalidTask
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from cache.durable.data.rows import Row, RunState
-from cache.durable.values import Failure
+from cache.database.jobs.rows import RunRow, RunState
+from cache.database.jobs.values import Failure
 
 FORMAT: Final = 1
 
@@ -62,7 +62,7 @@ def find_task(path: str) -> Any:
     return found
 
 
-def result_of(run: Row, text: str, alias: str) -> Any:
+def result_of(run: RunRow, text: str, alias: str) -> Any:
     """Return the `TaskResult` of a run."""
     call, details = json.loads(text), run.details
     if call["format"] != FORMAT:

@@ -10,13 +10,13 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, Final, Literal
 
-from cache.cluster.admission.requests import JoinRequest
+from cache.cluster.membership.join_requests import JoinRequest
 from cache.cluster.monitoring.observer import Observer
 from cache.cluster.monitoring.status import Json, ListedMember, validated
 from cache.cluster.monitoring.words import problem
-from cache.cluster.work_link import WorkSource
 from cache.errors import CacheError, ConfigError
 from cache.ports.http.server import Endpoint
+from cache.ports.http.work.source import WorkSource
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.values.codec import decode_key
 from cache.values.keys import Key

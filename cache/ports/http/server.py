@@ -20,11 +20,11 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from cache.cluster.config.checks import is_loopback
-from cache.cluster.credentials import user_token
 from cache.cluster.ids import Address
 from cache.cluster.monitoring.prometheus import CONTENT_TYPE
-from cache.cluster.transport.inherited import let_go
-from cache.cluster.transport.sockets import serve_setting
+from cache.cluster.net.credentials import user_token
+from cache.cluster.net.inherited import let_go
+from cache.cluster.net.sockets import serve_setting
 from cache.errors import CacheError, CodecError, ConfigError
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.forks import watch

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Final, Protocol
 
-from cache.features.redis.replies import CommandError, Push, encode
+from cache.features.redis.replies import Push, ReplyError, encode
 from cache.features.redis.values import as_text
 from cache.features.topics.plain import NAME_MAX, TopicCounts
 from cache.ports.redis.topics import Topics
@@ -74,9 +74,9 @@ class Channels:
         """Subscribers share the bytes of the latest message, in RESP2 and in RESP3."""
 
     def check_capacity(self, count: int) -> None:
-        """Raise `CommandError` unless the member can accept `count` more subscriptions."""
+        """Raise `ReplyError` unless the member can accept `count` more subscriptions."""
         if self._subscription_count + count > MEMBER_SUBSCRIPTIONS_MAX:
-            raise CommandError(
+            raise ReplyError(
                 f"ERR the clients of a member have {MEMBER_SUBSCRIPTIONS_MAX} subscriptions at most"
             )
 
@@ -145,7 +145,7 @@ def to_topic(name: bytes) -> str:
     """
     topic = _UNNAMEABLE.sub(_escape, name.decode(errors="surrogateescape"))
     if not 1 <= len(topic) <= NAME_MAX:
-        raise CommandError(f"ERR names of channels must have 1 to {NAME_MAX} characters")
+        raise ReplyError(f"ERR names of channels must have 1 to {NAME_MAX} characters")
     return topic
 
 

@@ -9,21 +9,21 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.transport.backlog import Backlog
+from cache.cluster.net.backlog import Backlog
 from cache.errors import CacheError
 from cache.features.redis.arguments import DATABASES
 from cache.features.redis.replies import RESP2
 from cache.ports.redis.channels import Channels, Listening
 from cache.ports.redis.parser import RequestLimits
 from cache.ports.redis.topics import Topics
-from cache.ports.redis.transaction import Transaction
+from cache.ports.redis.transaction import ClientTransaction
 from cache.runtime.clock import Clock
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.metrics import Metrics
 
 if TYPE_CHECKING:
     from cache.api import Cache
-    from cache.cluster.inspection import NodeStats
+    from cache.cluster.monitoring.inspection import NodeStats
     from cache.ports.redis.keyspace import Keyspace
 
 logger = GuardedLogger(__name__)
@@ -79,7 +79,7 @@ class Shared:
         self.topics = topics
         self.channels = Channels(topics)
         self.backlog = backlog
-        self.clients: dict[int, Client] = {}
+        self.clients: dict[int, RedisClient] = {}
         self.scripts: dict[bytes, bytes] = {}
         """The scripts by digest, from the one that was used longest ago."""
         self.address = ""
@@ -116,7 +116,7 @@ class Shared:
         return found
 
 
-class Client:
+class RedisClient:
     """The state of one connection, which its commands read and change.
 
     Args:
@@ -163,7 +163,7 @@ class Client:
         self.shared.channels.unsubscribe_all(self)
         self.name = self.library = self.library_version = b""
         self.protocol = RESP2
-        self.transaction = Transaction()
+        self.transaction = ClientTransaction()
         self._set_authenticated(self.shared.config.required_resp_password is None)
         self.select(0)
 

@@ -16,21 +16,29 @@ from functools import partial
 from types import CoroutineType
 from typing import Final, cast
 
-from cache.cluster.transport.backlog import (
+from cache.cluster.net.backlog import (
     CLIENT_HIGH_WATER,
     PROGRESS_BYTES,
     SMALL_BYTES,
     within_descriptors,
 )
-from cache.cluster.transport.base import unacknowledged_bytes
-from cache.cluster.transport.sockets import tune
-from cache.cluster.transport.turns import COPIED_STEP_BYTES
+from cache.cluster.net.sockets import tune
+from cache.cluster.net.transport import unacknowledged_bytes
+from cache.cluster.net.turns import COPIED_STEP_BYTES
 from cache.features.redis.replies import RESP2, Encoded, ErrorReply, Reply, encode, size_bytes
-from cache.ports.redis.client import Client, Shared
-from cache.ports.redis.dispatch import Batch, Doubt, Joining, Waiting, execute, failure, is_read
+from cache.ports.redis.client import RedisClient, Shared
+from cache.ports.redis.dispatch import (
+    Doubt,
+    FirstReplies,
+    Groupable,
+    Waiting,
+    execute,
+    failure,
+    is_read,
+)
 from cache.ports.redis.groups import Groups
 from cache.ports.redis.parser import ProtocolError, RequestParser
-from cache.ports.redis.transaction import Transaction
+from cache.ports.redis.transaction import ClientTransaction
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
 
@@ -137,7 +145,7 @@ class RespConnection(asyncio.Protocol):
             tune(connected)  # Without keepalive, clients of a dead host would never be dropped.
         self.stream.set_write_buffer_limits(high=CLIENT_HIGH_WATER)
         host, port = peer[:2]
-        self.client = Client(self._shared, self._number, f"{host}:{port}", self.push)
+        self.client = RedisClient(self._shared, self._number, f"{host}:{port}", self.push)
         self.client.waiting_bytes = self.held_bytes
         self.client.charge = partial(self._turns.charge, self)
         self.client.on_block = self._regulate
@@ -237,7 +245,7 @@ class RespConnection(asyncio.Protocol):
             self._task.cancel()
         if self._shared.clients.pop(self._number, None) is not None:
             self._shared.channels.unsubscribe_all(self.client)
-            self.client.transaction = Transaction()
+            self.client.transaction = ClientTransaction()
         self._connections.pop(self, None)
         self._backlog.discard(self)
         # The connection and its client refer to each other, so their buffers would wait for the collector.
@@ -282,7 +290,7 @@ class RespConnection(asyncio.Protocol):
                 self._task.add_done_callback(lambda _: steps.close())  # In case it never ran.
         self._regulate()
 
-    def _on_group(self, outcome: Batch | Doubt) -> None:
+    def _on_group(self, outcome: FirstReplies | Doubt) -> None:
         self._is_in_group = False
         if self._ended:
             return
@@ -308,7 +316,7 @@ class RespConnection(asyncio.Protocol):
         self._finish_batch()
         self._regulate()
 
-    async def _repeat(self, fits: asyncio.Event) -> Reply | Batch:
+    async def _repeat(self, fits: asyncio.Event) -> Reply | FirstReplies:
         """Execute the current command again, once its reply fits."""
         await fits.wait()
         reply = execute(self.client, self._words)
@@ -345,7 +353,7 @@ class RespConnection(asyncio.Protocol):
                 reply = failure(error)
             if type(reply) is CoroutineType:
                 return reply
-            if type(reply) is Joining:
+            if type(reply) is Groupable:
                 self._is_in_group = True
                 turns.charge(self, len(reply.commands) - 1)
                 self._groups.join(client, reply.commands, parser.group_bytes, self._on_group)
@@ -463,7 +471,7 @@ class RespConnection(asyncio.Protocol):
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
-    def _add_batch(self, batch: Batch) -> Waiting | None:
+    def _add_batch(self, batch: FirstReplies) -> Waiting | None:
         """Add the replies to the running command and some behind it. Only the last can be large."""
         commands, replies = self._parser.commands, batch.replies
         if not replies:
@@ -480,9 +488,9 @@ class RespConnection(asyncio.Protocol):
             self._gather(b"".join(first))
         return self._add(Encoded(last))
 
-    def _add(self, reply: Reply | Batch) -> Waiting | None:
+    def _add(self, reply: Reply | FirstReplies) -> Waiting | None:
         """Add a command's reply to the batch, or return the coroutine that repeats the command."""
-        if isinstance(reply, Batch):
+        if isinstance(reply, FirstReplies):
             self._turns.charge(self, len(reply.replies) - 1)
             return self._add_batch(reply)
         if type(reply) is Doubt and not is_read(self._words):

@@ -21,14 +21,14 @@ from cache.errors import (
 )
 from cache.features.redis.command import find
 from cache.features.redis.database import OOM
-from cache.features.redis.replies import RESP2, CommandError, ErrorReply, Reply
+from cache.features.redis.replies import RESP2, ErrorReply, Reply, ReplyError
 from cache.features.redis.values import WRONG_TYPE
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 from cache.ports.redis.commands.shortcuts import SHORTCUTS, get_each, set_
 from cache.ports.redis.commands.table import TABLE
 from cache.ports.redis.commands.transactions import enqueue, run_alone
 from cache.ports.redis.running import Commands
-from cache.ports.redis.transaction import Transaction
+from cache.ports.redis.transaction import ClientTransaction
 from cache.runtime.logs import GuardedLogger
 
 logger = GuardedLogger(__name__)
@@ -53,7 +53,7 @@ class Doubt(ErrorReply):
 
 
 @dataclass(slots=True)
-class Batch:
+class FirstReplies:
     """The replies to the first commands of a pipeline. The others have not run."""
 
     replies: list[bytes | int]
@@ -63,18 +63,18 @@ class Batch:
 
 
 @dataclass(slots=True)
-class Joining:
+class Groupable:
     """A command and some behind it, which can run in a group with those of other connections."""
 
     commands: Commands
 
 
-Waiting = Coroutine[Any, Any, Reply | Batch]  # Any: a coroutine's yield and send types
+Waiting = Coroutine[Any, Any, Reply | FirstReplies]  # Any: a coroutine's yield and send types
 
 
 def execute(
-    client: Client, words: list[bytes], following: Collection[list[bytes]] | None = None
-) -> Reply | Batch | Joining | Waiting:
+    client: RedisClient, words: list[bytes], following: Collection[list[bytes]] | None = None
+) -> Reply | FirstReplies | Groupable | Waiting:
     """Execute a command, alone or maybe with some `following` ones. Return a coroutine if it has to wait.
 
     Raises:
@@ -84,13 +84,13 @@ def execute(
         return _queue(client, words)
     command = find(TABLE, words)
     if not client.authenticated and not command.before_login:
-        raise CommandError("NOAUTH Authentication required.")
+        raise ReplyError("NOAUTH Authentication required.")
     if (
         (client.channels or client.patterns)
         and client.protocol == RESP2
         and not command.while_subscribed
     ):
-        raise CommandError(
+        raise ReplyError(
             f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
             "RESET are allowed in this context"
         )
@@ -100,7 +100,7 @@ def execute(
         and command.name == "get"
         and (replies := get_each(client, chain([words], following)))
     ):
-        return Batch(replies)
+        return FirstReplies(replies)
     if (handler := SHORTCUTS.get(command.name, command.handler)) is not None:
         reply = handler(client, words)
         if type(reply) is CoroutineType and command.name in ("exec", "mget"):
@@ -109,7 +109,7 @@ def execute(
     is_backed = client.shared.keyspace.is_backed(client.map)
     if following is not None and not is_backed:
         if commands := list(takewhile(_may_join, chain([words], following))):
-            return Joining(commands)
+            return Groupable(commands)
     if command.name == "set" and is_backed:
         return begin(client, set_(client, words))
     return begin(client, run_alone(client, command, words))
@@ -119,7 +119,7 @@ def _may_join(words: list[bytes]) -> bool:
     return len(words) <= JOINED_WORDS_MAX and (words[0] in _JOINED or words[0].lower() in _JOINED)
 
 
-def begin(client: Client, steps: Waiting) -> Reply | Batch | Waiting:
+def begin(client: RedisClient, steps: Waiting) -> Reply | FirstReplies | Waiting:
     """Run steps on rows until they wait. Without backups few do, and a task would cost more than they."""
     keyspace = client.shared.keyspace
     if keyspace.is_backed(client.map):
@@ -131,12 +131,12 @@ def begin(client: Client, steps: Waiting) -> Reply | Batch | Waiting:
     return _go_on(steps, awaited)
 
 
-async def _go_on(steps: Waiting, awaited: object) -> Reply | Batch:
+async def _go_on(steps: Waiting, awaited: object) -> Reply | FirstReplies:
     return await _resumed(steps, awaited)
 
 
 @coroutine
-def _resumed(steps: Waiting, awaited: object) -> Generator[Any, Any, Reply | Batch]:
+def _resumed(steps: Waiting, awaited: object) -> Generator[Any, Any, Reply | FirstReplies]:
     """Continue a coroutine that has yielded `awaited`, as if a task had run it from the start."""
     while True:
         try:
@@ -149,14 +149,14 @@ def _resumed(steps: Waiting, awaited: object) -> Generator[Any, Any, Reply | Bat
             return end.value  # type: ignore[no-any-return]
 
 
-def _queue(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
+def _queue(client: RedisClient, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
     """Handle a command after `MULTI`. A rejected command makes `EXEC` discard the transaction."""
     try:
         command = find(TABLE, words)
         if command.name not in ("discard", "exec", "multi", "quit", "reset", "watch"):
             return enqueue(client, command, words)
     except Exception:
-        client.transaction = Transaction(is_open=True, is_rejected=True)
+        client.transaction = ClientTransaction(is_open=True, is_rejected=True)
         raise
     client.command = command.name
     assert command.handler is not None, "these commands have no subcommands"
@@ -172,7 +172,7 @@ def is_read(words: list[bytes]) -> bool:
 def failure(error: Exception) -> ErrorReply:
     """Return the reply that reports `error`. Only a `Doubt` can have changed anything."""
     match error:
-        case CommandError():
+        case ReplyError():
             return ErrorReply(str(error))
         case WrongTypeError():
             return ErrorReply(WRONG_TYPE)

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from types import CoroutineType
 from typing import Final
 
-from cache.ports.redis.client import Client
-from cache.ports.redis.dispatch import Batch, Doubt, begin, failure, is_read
+from cache.ports.redis.client import RedisClient
+from cache.ports.redis.dispatch import Doubt, FirstReplies, begin, failure, is_read
 from cache.ports.redis.running import Commands, run_encoded
 from cache.runtime.scope import Scope
 
@@ -20,11 +20,11 @@ COMMANDS_MAX: Final = 1024
 BYTES_MAX: Final = 1 << 20
 """The size at which a group takes no further connection."""
 
-OnReplies = Callable[[Batch | Doubt], None]
+OnReplies = Callable[[FirstReplies | Doubt], None]
 
 
 class _Group:
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: RedisClient) -> None:
         self.client = client
         """Any of its clients. They have one database and one protocol."""
         self.commands: Commands = []
@@ -39,7 +39,9 @@ class Groups:
         self._scope = scope
         self._open: dict[tuple[int, int], _Group] = {}
 
-    def join(self, client: Client, commands: Commands, size: int, on_replies: OnReplies) -> None:
+    def join(
+        self, client: RedisClient, commands: Commands, size: int, on_replies: OnReplies
+    ) -> None:
         """Run commands in the next turn. The client must run nothing else until `on_replies`."""
         kind = client.database, client.protocol
         if (group := self._open.get(kind)) is None:
@@ -67,13 +69,17 @@ class Groups:
             _deliver(group, outcome)
 
 
-async def _run(group: _Group) -> Batch | Doubt:
+async def _run(group: _Group) -> FirstReplies | Doubt:
     try:
         outcome = await run_encoded(group.client, group.commands, is_pipeline=True)
     except Exception as error:  # noqa: BLE001  # Each command then runs alone, and reports its own.
-        return reply if isinstance(reply := failure(error), Doubt) else Batch([], is_refused=True)
+        return (
+            reply
+            if isinstance(reply := failure(error), Doubt)
+            else FirstReplies([], is_refused=True)
+        )
     assert outcome is not None, "no key is watched"
-    return Batch(outcome.replies)
+    return FirstReplies(outcome.replies)
 
 
 def _deliver(group: _Group, outcome: object) -> None:
@@ -81,7 +87,7 @@ def _deliver(group: _Group, outcome: object) -> None:
     for commands, on_replies in group.members:
         if isinstance(outcome, Doubt):
             is_harmless = all(map(is_read, commands))
-            on_replies(Batch([], is_refused=True) if is_harmless else outcome)
-        elif isinstance(outcome, Batch):
+            on_replies(FirstReplies([], is_refused=True) if is_harmless else outcome)
+        elif isinstance(outcome, FirstReplies):
             own = outcome.replies[first : (first := first + len(commands))]
-            on_replies(Batch(own, outcome.is_refused))
+            on_replies(FirstReplies(own, outcome.is_refused))

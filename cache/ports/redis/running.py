@@ -19,10 +19,10 @@ from cache.features.redis.operations import (
     RemoveCommands,
     RunCommands,
 )
-from cache.features.redis.replies import CommandError, Encoded, Reply
+from cache.features.redis.replies import Encoded, Reply, ReplyError
 from cache.features.redis.values import to_key
 from cache.ports.redis import stored
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 
 Commands = list[list[bytes]]
 
@@ -31,7 +31,7 @@ ROUND: Final = 1024
 
 
 async def run_commands(
-    client: Client,
+    client: RedisClient,
     commands: Commands,
     watched: Mapping[bytes, int] | None = None,
     *,
@@ -43,13 +43,13 @@ async def run_commands(
     try:
         for channel, message in outcome.published:
             await client.shared.channels.publish(channel, message)
-    except (CacheError, CommandError) as error:
+    except (CacheError, ReplyError) as error:
         raise IndeterminateError(f"a script has run, but could not publish: {error}") from error
     return list(map(as_reply, outcome.replies))
 
 
 async def run_encoded(
-    client: Client,
+    client: RedisClient,
     commands: Commands,
     watched: Mapping[bytes, int] | None = None,
     *,
@@ -73,7 +73,7 @@ def as_reply(result: bytes | int) -> Reply:
     return result if isinstance(result, int) else Encoded(result)
 
 
-async def run_for_each(client: Client, name: bytes, keys: list[bytes]) -> list[Reply]:
+async def run_for_each(client: RedisClient, name: bytes, keys: list[bytes]) -> list[Reply]:
     """Return the reply of a read of one key, for each of some keys."""
     step = 1 if await client.shared.keyspace.has_store(client.map) else ROUND
     replies: list[Reply] = []
@@ -84,7 +84,7 @@ async def run_for_each(client: Client, name: bytes, keys: list[bytes]) -> list[R
 
 
 def _operation(
-    client: Client,
+    client: RedisClient,
     of: Cache[Any],
     commands: Commands,
     watched: Mapping[bytes, int],
@@ -113,12 +113,12 @@ def _operation(
 
 
 async def _run_with_store(
-    client: Client, of: Cache[Any], operation: RunCommands
+    client: RedisClient, of: Cache[Any], operation: RunCommands
 ) -> CommandResults | None:
     keys = {key for words in operation.commands for key in keys_of(words)}
     key, *others = keys.union(key for key, _ in operation.watched) or [b""]
     if others:
-        raise CommandError(stored.ONE_STRING)
+        raise ReplyError(stored.ONE_STRING)
     keyspace, context = client.shared.keyspace, replace(operation.context, sent_at=None)
     if context.ttl is None:
         context = replace(context, ttl=keyspace.backend.rules(of.name).ttl)

@@ -10,8 +10,8 @@ import itertools
 from typing import Final
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.inherited import HasDescriptor, let_go
-from cache.cluster.transport.sockets import serve_setting
+from cache.cluster.net.inherited import let_go
+from cache.cluster.net.sockets import serve_setting
 from cache.ports.redis import stored
 from cache.ports.redis.client import Shared
 from cache.ports.redis.connection import RespConnection
@@ -19,6 +19,7 @@ from cache.ports.redis.groups import Groups
 from cache.runtime.forks import watch
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.scope import Scope
+from cache.runtime.system.sockets import HasDescriptor
 
 logger = GuardedLogger(__name__)
 

@@ -12,9 +12,9 @@ from typing import Any, Final, cast
 from msgspec.msgpack import decode, encode
 
 from cache.features.processors import MutableEntry
-from cache.features.redis.database import Database
+from cache.features.redis.database import RedisDatabase
 from cache.features.redis.operations import RunCommands
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.store.addresses import At
 from cache.store.rows import Entry, Rows
 from cache.store.terms import tag_term
@@ -32,7 +32,7 @@ def run(entry: MutableEntry, packed: bytes) -> bytes:
     """Return the packed result of a packed `RunCommands`."""
     operation = decode(packed, type=RunCommands)
     rows = cast(Rows, _OneRow(entry, operation.at))
-    return encode(operation.run_on(Database(rows, 0.0, operation.at, operation.context)))
+    return encode(operation.run_on(RedisDatabase(rows, 0.0, operation.at, operation.context)))
 
 
 class _OneRow:
@@ -42,11 +42,11 @@ class _OneRow:
         self._entry, self._key = entry, at[1]
 
     def __getattr__(self, name: str) -> Any:  # Any: it never returns
-        raise CommandError(ONE_STRING)
+        raise ReplyError(ONE_STRING)
 
     def _of(self, at: At) -> MutableEntry:
         if at[1] != self._key:
-            raise CommandError(ONE_STRING)
+            raise ReplyError(ONE_STRING)
         return self._entry
 
     def get(self, at: At, now: float) -> Entry | None:

@@ -31,7 +31,7 @@ STEP_BYTES: Final = 8 << 10
 """Bytes of deliveries that count as one step of `Turns`."""
 
 
-class Receiver(Protocol):
+class TopicReceiver(Protocol):
     """A client's subscription."""
 
     name: tuple[bool, str]
@@ -48,11 +48,11 @@ class Topics:
         self._backend = backend
         self._publisher = f"{backend.name}-redis-{backend.random.randbytes(4).hex()}"
         self._scope = Scope("resp.channels")
-        self._streams: dict[Receiver, tuple[plain.Subscription, asyncio.Task[None]]] = {}
-        self._of_topic: dict[str, dict[Receiver, None]] = {}
-        self._of_patterns: dict[Receiver, re.Pattern[str]] = {}
+        self._streams: dict[TopicReceiver, tuple[plain.Subscription, asyncio.Task[None]]] = {}
+        self._of_topic: dict[str, dict[TopicReceiver, None]] = {}
+        self._of_patterns: dict[TopicReceiver, re.Pattern[str]] = {}
 
-    async def add(self, subscription: Receiver) -> None:
+    async def add(self, subscription: TopicReceiver) -> None:
         """Start delivering to `subscription`."""
         is_pattern, name = subscription.name
         source = (plain.TopicPattern if is_pattern else plain.Topic)(self._backend, name)
@@ -64,7 +64,7 @@ class Topics:
         else:
             self._of_topic.setdefault(name, {})[subscription] = None
 
-    async def _forward(self, stream: plain.Subscription, subscription: Receiver) -> None:
+    async def _forward(self, stream: plain.Subscription, subscription: TopicReceiver) -> None:
         while True:
             try:
                 message = await anext(stream)
@@ -75,7 +75,7 @@ class Topics:
             except CacheError:  # One message is unreadable, or the store is busy.
                 await asyncio.sleep(RETRY_INTERVAL)
 
-    def remove(self, subscription: Receiver) -> None:
+    def remove(self, subscription: TopicReceiver) -> None:
         """Stop delivering to `subscription`. Idempotent."""
         if subscription not in self._streams:
             return

@@ -9,7 +9,7 @@ from cache.features.redis.replies import ErrorReply
 
 
 @dataclass(slots=True)
-class Transaction:
+class ClientTransaction:
     """The state of one client from `WATCH` or `MULTI` until `EXEC` or `DISCARD`."""
 
     is_open: bool = False

@@ -12,10 +12,10 @@ import json
 from typing import Any, Final, Protocol
 
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.transport.base import PacketHandler, ProtocolFactory, Transport
+from cache.cluster.net.transport import PacketHandler, ProtocolFactory, Transport
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.scope import Scope
-from cache.testing.proxy.links import Links, Route
+from cache.testing.proxy.links import DialRoute, Links
 from cache.testing.proxy.switch import unwrap, wrap
 
 RECHECK_INTERVAL: Final = 0.05
@@ -34,7 +34,7 @@ class Guide(Protocol):
         """Register this member's address, and return the address of the packet switch."""
         ...
 
-    async def route(self, to: Address, *, is_first: bool) -> Route:
+    async def route(self, to: Address, *, is_first: bool) -> DialRoute:
         """Return how to dial a member."""
         ...
 
@@ -98,7 +98,7 @@ class LocalGuide:
         await self._links.listening(self._index, address)
         return self._switch
 
-    async def route(self, to: Address, *, is_first: bool) -> Route:
+    async def route(self, to: Address, *, is_first: bool) -> DialRoute:
         """Return how to dial a member."""
         return await self._links.route(self._index, to, is_first=is_first)
 
@@ -114,9 +114,9 @@ class RemoteGuide:
         """Register this member's address, and return the address of the packet switch."""
         return Address((await self._request(listening=address))["switch"])
 
-    async def route(self, to: Address, *, is_first: bool) -> Route:
+    async def route(self, to: Address, *, is_first: bool) -> DialRoute:
         """Return how to dial a member."""
-        return Route(**await self._request(to=to, is_first=is_first))
+        return DialRoute(**await self._request(to=to, is_first=is_first))
 
     async def _request(self, **request: object) -> dict[str, Any]:  # Any: JSON
         line = json.dumps({"index": self._index, **request}).encode() + b"\n"

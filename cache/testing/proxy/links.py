@@ -22,7 +22,7 @@ from typing import Any, Final, Literal, Protocol
 
 from cache.cluster.ids import Address
 from cache.testing.proxy.proxies import Proxies
-from cache.testing.proxy.shaping import Tally
+from cache.testing.proxy.shaping import FaultTally
 from cache.testing.proxy.toxics import PacketPath, Stream, Toxic, toxic_from_json
 
 Direction = tuple[int, int]
@@ -41,7 +41,7 @@ CUTS: Final = ("cut", RESET.name)
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class DialRoute:
     """How to dial a member."""
 
     state: Literal["via", "refused", "wait"]
@@ -115,7 +115,7 @@ class Links:
         self._toxics: dict[Direction, dict[str, Toxic]] = {}
         self._conditions: dict[Direction, dict[str, float]] = {}
         self._resetting: set[Direction] = set()
-        self._stopped = Tally()
+        self._stopped = FaultTally()
         self._stopped_before = 0
 
     # -- members -----------------------------------------------------------------------------
@@ -145,19 +145,19 @@ class Links:
         """Return the index of the member at `address`, or None."""
         return self._indexes.get(address)
 
-    async def route(self, source: int, to: Address, *, is_first: bool = True) -> Route:
+    async def route(self, source: int, to: Address, *, is_first: bool = True) -> DialRoute:
         """Return the route from `source` to `to`. Unknown addresses are dialled directly."""
         target = self.index_of(to)
         if target is None or target == source:
-            return Route("via", to)
+            return DialRoute("via", to)
         if self._is_cut((source, target)) or self._is_cut((target, source)):
             if is_first:
                 self._stopped.add()
-            return Route("refused" if (source, target) in self._resetting else "wait")
+            return DialRoute("refused" if (source, target) in self._resetting else "wait")
         if target in self._gone:
-            return Route("refused")
+            return DialRoute("refused")
         async with self._opening:
-            return Route("via", await self._open((source, target)))
+            return DialRoute("via", await self._open((source, target)))
 
     def _is_cut(self, direction: Direction) -> bool:
         return "cut" in self._toxics.get(direction, {})

@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 from cache.cluster.ids import format_address, parse_address
 from cache.runtime.scope import Scope
 from cache.testing.proxy.packets import PacketRelay
-from cache.testing.proxy.relay import Connection
+from cache.testing.proxy.relay import ProxiedConnection
 from cache.testing.proxy.toxics import STREAMS, PacketPath, ProxyError, Toxic, changed_toxic
 
 CONNECTIONS_MAX: Final = 1024
@@ -38,7 +38,7 @@ class Proxy:
         self._rng = rng
         self._toxics: dict[str, Toxic] = {}
         self._server: asyncio.Server | None = None
-        self._connections: dict[Connection, None] = {}
+        self._connections: dict[ProxiedConnection, None] = {}
         self._scope: Scope | None = None
         self._paths = {stream: PacketPath(rng) for stream in STREAMS}
         self._packets: PacketRelay | None = None
@@ -111,7 +111,7 @@ class Proxy:
         if scope is None or len(self._connections) >= CONNECTIONS_MAX:
             self.refused_count += 1
             return _Refusing()
-        connection = Connection(self, self._rng)
+        connection = ProxiedConnection(self, self._rng)
         self._connections[connection] = None
         host, port = parse_address(self.upstream)
         scope.spawn(connection.connect(host, port), name="connect")
@@ -132,7 +132,7 @@ class Proxy:
             await scope.close()
         await asyncio.sleep(0)  # The sockets close in the next loop iteration.
 
-    def ended(self, connection: Connection) -> None:
+    def ended(self, connection: ProxiedConnection) -> None:
         """Stop tracking a closed connection."""
         self._connections.pop(connection, None)
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 from random import Random
 from typing import Final, Protocol, cast
 
-from cache.cluster.transport.base import reset_stream
+from cache.cluster.net.transport import reset_stream
 from cache.runtime.asyncio_cleanup import time_limit
 from cache.runtime.logs import GuardedLogger
-from cache.testing.proxy.shaping import End, Item, Pipe
+from cache.testing.proxy.shaping import Item, Pipe, StreamEnd
 from cache.testing.proxy.toxics import STREAMS, Stream, Toxic
 
 logger = GuardedLogger(__name__)
@@ -27,14 +27,14 @@ CONNECT_TIMEOUT: Final = 10.0
 """Seconds for connecting to the upstream."""
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """The proxy a connection belongs to."""
 
     def toxics(self) -> list[Toxic]:
         """Return the toxics of the proxy."""
         ...
 
-    def ended(self, connection: Connection) -> None:
+    def ended(self, connection: ProxiedConnection) -> None:
         """Called when a connection has closed."""
         ...
 
@@ -42,7 +42,7 @@ class Owner(Protocol):
 class Flow:
     """One direction: from the socket that is read, through the pipe, to the socket that is written."""
 
-    def __init__(self, connection: Connection, stream: Stream) -> None:
+    def __init__(self, connection: ProxiedConnection, stream: Stream) -> None:
         self.stream = stream
         self.pipe = Pipe()
         self.source: asyncio.Transport | None = None
@@ -59,7 +59,7 @@ class Flow:
         """Put bytes or an end marker into the pipe. Items after the first end marker are ignored."""
         if self._fed_end or self.is_over:
             return
-        self._fed_end = isinstance(item, End)
+        self._fed_end = isinstance(item, StreamEnd)
         self.pipe.feed(item, _now())
         self.run()
 
@@ -83,14 +83,14 @@ class Flow:
             case bytes():
                 if not sink.is_closing():
                     sink.write(item)
-            case End.EOF:
+            case StreamEnd.EOF:
                 self.stop()
                 if not sink.is_closing() and sink.can_write_eof():
                     with suppress(OSError):
                         sink.write_eof()
                 self._connection.flow_over()
             case _:
-                self._connection.close(reset=item is End.RESET)
+                self._connection.close(reset=item is StreamEnd.RESET)
 
     def _regulate(self) -> None:
         """Pause or resume reading, depending on how full the pipe is."""
@@ -127,7 +127,7 @@ class Flow:
 class _Side(asyncio.Protocol):
     """One socket of a connection: the source of `inward` and the sink of `outward`."""
 
-    def __init__(self, connection: Connection, inward: Flow, outward: Flow) -> None:
+    def __init__(self, connection: ProxiedConnection, inward: Flow, outward: Flow) -> None:
         self._connection = connection
         self._inward = inward
         self._outward = outward
@@ -143,12 +143,12 @@ class _Side(asyncio.Protocol):
         self._inward.feed(data)
 
     def eof_received(self) -> bool:
-        self._inward.feed(End.EOF)
+        self._inward.feed(StreamEnd.EOF)
         return True  # The other direction may go on.
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._outward.stop()
-        self._inward.feed(End.EOF if exc is None else End.RESET)
+        self._inward.feed(StreamEnd.EOF if exc is None else StreamEnd.RESET)
         self._connection.flow_over()
 
     def pause_writing(self) -> None:
@@ -158,10 +158,10 @@ class _Side(asyncio.Protocol):
         self._outward.set_writable(writable=True)
 
 
-class Connection:
+class ProxiedConnection:
     """A stream accepted by a proxy, and the one to its upstream."""
 
-    def __init__(self, owner: Owner, rng: Random) -> None:
+    def __init__(self, owner: ConnectionOwner, rng: Random) -> None:
         self._owner = owner
         self._rng = rng
         self._transports: list[asyncio.Transport] = []

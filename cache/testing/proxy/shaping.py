@@ -28,7 +28,7 @@ SLICE_INTERVAL: Final = 0.1
 """Maximum seconds that one piece occupies a link of limited bandwidth, so that bytes trickle."""
 
 
-class End(enum.Enum):
+class StreamEnd(enum.Enum):
     """How a stream ends."""
 
     EOF = "eof"
@@ -39,10 +39,10 @@ class End(enum.Enum):
     """Both directions end at once, as by a TCP reset."""
 
 
-Item = bytes | End
+Item = bytes | StreamEnd
 
 
-class Tally:
+class FaultTally:
     """How many packets, or pieces of streams, a fault has touched."""
 
     __slots__ = ("count",)
@@ -58,7 +58,7 @@ class Tally:
 class Shaper:
     """Applies one toxic to one direction of a stream. The base class passes everything through."""
 
-    def __init__(self, tally: Tally) -> None:
+    def __init__(self, tally: FaultTally) -> None:
         self.tally = tally
         self.size_bytes = 0
         self._waiting: deque[tuple[float, Item]] = deque()
@@ -112,7 +112,7 @@ def _size(item: Item) -> int:
 class Delayed(Shaper):
     """Delays each item by a separately drawn time."""
 
-    def __init__(self, tally: Tally, delay: Callable[[], float]) -> None:
+    def __init__(self, tally: FaultTally, delay: Callable[[], float]) -> None:
         super().__init__(tally)
         self._delay = delay
 
@@ -127,14 +127,14 @@ class Delayed(Shaper):
 class Narrow(Shaper):
     """Limits the bandwidth. A rate of 0 blocks all data."""
 
-    def __init__(self, tally: Tally, bytes_per_second: float) -> None:
+    def __init__(self, tally: FaultTally, bytes_per_second: float) -> None:
         super().__init__(tally)
         self._rate = bytes_per_second
         self._free_at = 0.0
 
     def feed(self, item: Item, now: float) -> None:
         """Queue the item in pieces."""
-        if isinstance(item, End):
+        if isinstance(item, StreamEnd):
             self._put(item, now)
             return
         self.tally.add()
@@ -151,13 +151,13 @@ class Narrow(Shaper):
 class SlowClose(Shaper):
     """Delays the end of the stream."""
 
-    def __init__(self, tally: Tally, delay: float) -> None:
+    def __init__(self, tally: FaultTally, delay: float) -> None:
         super().__init__(tally)
         self._delay = delay
 
     def feed(self, item: Item, now: float) -> None:
         """Hold back the end only."""
-        if isinstance(item, End):
+        if isinstance(item, StreamEnd):
             self.tally.add()
             self._put(item, now + self._delay)
         else:
@@ -167,14 +167,14 @@ class SlowClose(Shaper):
 class Swallowing(Shaper):
     """Discards all data. Closes the stream after a timeout, or when the toxic is removed."""
 
-    def __init__(self, tally: Tally, timeout: float) -> None:
+    def __init__(self, tally: FaultTally, timeout: float) -> None:
         super().__init__(tally)
         self._timeout = timeout
 
     def begin(self, now: float) -> None:
         """Schedule the close."""
         if self._timeout > 0:
-            self._put(End.CLOSE, now + self._timeout)
+            self._put(StreamEnd.CLOSE, now + self._timeout)
 
     def feed(self, item: Item, now: float) -> None:
         """Discard the item."""
@@ -188,13 +188,13 @@ class Swallowing(Shaper):
     def leave(self) -> list[Item]:
         """Close the stream, because it has lost data."""
         super().flush()
-        return [End.CLOSE]
+        return [StreamEnd.CLOSE]
 
 
 class Resetting(Shaper):
     """Discards all data, and resets the stream a timeout after its first bytes."""
 
-    def __init__(self, tally: Tally, timeout: float) -> None:
+    def __init__(self, tally: FaultTally, timeout: float) -> None:
         super().__init__(tally)
         self._timeout = timeout
         self._hit = False
@@ -204,7 +204,7 @@ class Resetting(Shaper):
         self.tally.add()
         if not self._hit:
             self._hit = True
-            self._put(End.RESET, now + self._timeout)
+            self._put(StreamEnd.RESET, now + self._timeout)
 
     def flush(self) -> list[Item]:
         """Return nothing, because the successor will reset the stream."""
@@ -214,20 +214,20 @@ class Resetting(Shaper):
     def leave(self) -> list[Item]:
         """Reset the stream now if it has lost data."""
         super().flush()
-        return [End.RESET] if self._hit else []
+        return [StreamEnd.RESET] if self._hit else []
 
     def succeed(self, former: Shaper, now: float) -> None:
         """Schedule the reset if the former shaper has discarded data."""
         if isinstance(former, Resetting) and former._hit:
             self._hit = True
-            self._put(End.RESET, now + self._timeout)
+            self._put(StreamEnd.RESET, now + self._timeout)
 
 
 class Sliced(Shaper):
     """Bytes leave in small pieces with pauses between them."""
 
     def __init__(
-        self, tally: Tally, *, average: int, variation: int, delay: float, rng: Random
+        self, tally: FaultTally, *, average: int, variation: int, delay: float, rng: Random
     ) -> None:
         super().__init__(tally)
         self._average = average
@@ -239,7 +239,7 @@ class Sliced(Shaper):
     def feed(self, item: Item, now: float) -> None:
         """Split the item into pieces of `average` ± `variation` bytes."""
         at = max(self._free_at, now)
-        if isinstance(item, End):
+        if isinstance(item, StreamEnd):
             self._put(item, at)
             return
         start = 0
@@ -256,7 +256,7 @@ class Sliced(Shaper):
 class Limited(Shaper):
     """Closes the stream after `limit_bytes` bytes."""
 
-    def __init__(self, tally: Tally, limit_bytes: int) -> None:
+    def __init__(self, tally: FaultTally, limit_bytes: int) -> None:
         super().__init__(tally)
         self._limit_bytes = limit_bytes
         self.passed_bytes = 0
@@ -271,7 +271,7 @@ class Limited(Shaper):
         """Let the bytes below the limit pass."""
         if self._ended:
             return
-        if isinstance(item, End):
+        if isinstance(item, StreamEnd):
             self._put(item, now)
             return
         allowed = item[: max(0, self._limit_bytes - self.passed_bytes)]
@@ -281,7 +281,7 @@ class Limited(Shaper):
         if self.passed_bytes >= self._limit_bytes:
             self._ended = True
             self.tally.add()
-            self._put(End.CLOSE, now)
+            self._put(StreamEnd.CLOSE, now)
 
 
 def retransmitted(probability: float, rng: Random) -> float:

@@ -33,6 +33,7 @@ from typing import Any, Final, Literal, cast
 
 from cache.testing.proxy.shaping import (
     Delayed,
+    FaultTally,
     Limited,
     Narrow,
     Resetting,
@@ -40,7 +41,6 @@ from cache.testing.proxy.shaping import (
     Sliced,
     SlowClose,
     Swallowing,
-    Tally,
     retransmitted,
 )
 
@@ -61,12 +61,12 @@ class ProxyError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class ToxicKind:
     """The attributes and the behaviour of one type of toxic."""
 
     attributes: Mapping[str, float]
     """Names and defaults."""
-    stream: Callable[[Attributes, Random, Tally], Shaper] | None = None
+    stream: Callable[[Attributes, Random, FaultTally], Shaper] | None = None
     """Creates the shaper for one stream. None if the toxic does not affect streams."""
     packet: Callable[[Attributes, Random], Callable[[int, float], list[float]]] | None = None
     """Creates a function from a packet's size and send time to its arrival times. [] means lost."""
@@ -94,31 +94,31 @@ def _lost(given: Attributes, rng: Random) -> Callable[[int, float], list[float]]
     return lambda size_bytes, now: []
 
 
-KINDS: Final[Mapping[str, Kind]] = {
-    "latency": Kind(
+KINDS: Final[Mapping[str, ToxicKind]] = {
+    "latency": ToxicKind(
         {"latency": 0, "jitter": 0},
         lambda given, rng, tally: Delayed(tally, lambda: _latency(given, rng)),
         lambda given, rng: lambda size_bytes, now: [now + _latency(given, rng)],
     ),
-    "bandwidth": Kind(
+    "bandwidth": ToxicKind(
         {"rate": 0},
         lambda given, rng, tally: Narrow(tally, given["rate"] * 1000),
         _narrow_packets,
     ),
-    "slow_close": Kind(
+    "slow_close": ToxicKind(
         {"delay": 0}, lambda given, rng, tally: SlowClose(tally, given["delay"] / 1000)
     ),
-    "timeout": Kind(
+    "timeout": ToxicKind(
         {"timeout": 0},
         lambda given, rng, tally: Swallowing(tally, given["timeout"] / 1000),
         _lost,
     ),
-    "reset_peer": Kind(
+    "reset_peer": ToxicKind(
         {"timeout": 0},
         lambda given, rng, tally: Resetting(tally, given["timeout"] / 1000),
         _lost,
     ),
-    "slicer": Kind(
+    "slicer": ToxicKind(
         {"average_size": 0, "size_variation": 0, "delay": 0},
         lambda given, rng, tally: Sliced(
             tally,
@@ -128,23 +128,25 @@ KINDS: Final[Mapping[str, Kind]] = {
             rng=rng,
         ),
     ),
-    "limit_data": Kind({"bytes": 0}, lambda given, rng, tally: Limited(tally, int(given["bytes"]))),
-    "cut": Kind({}, lambda given, rng, tally: Delayed(tally, lambda: float("inf")), _lost),
-    "drop": Kind(
+    "limit_data": ToxicKind(
+        {"bytes": 0}, lambda given, rng, tally: Limited(tally, int(given["bytes"]))
+    ),
+    "cut": ToxicKind({}, lambda given, rng, tally: Delayed(tally, lambda: float("inf")), _lost),
+    "drop": ToxicKind(
         {"probability": 0},
         lambda given, rng, tally: Delayed(tally, lambda: retransmitted(given["probability"], rng)),
         lambda given, rng: (
             lambda size_bytes, now: [] if rng.random() < given["probability"] else [now]
         ),
     ),
-    "duplicate": Kind(
+    "duplicate": ToxicKind(
         {"probability": 0},
         None,
         lambda given, rng: (
             lambda size_bytes, now: [now, now] if rng.random() < given["probability"] else [now]
         ),
     ),
-    "reorder": Kind(
+    "reorder": ToxicKind(
         {"probability": 0, "delay": 10},
         None,
         lambda given, rng: (
@@ -166,7 +168,7 @@ class Toxic:
     stream: Stream = "downstream"
     toxicity: float = 1.0
     attributes: Attributes = field(default_factory=dict)
-    tally: Tally = field(default_factory=Tally, compare=False)
+    tally: FaultTally = field(default_factory=FaultTally, compare=False)
     """Counts the affected items, across changes of the attributes."""
 
     def to_json(self) -> dict[str, Any]:  # Any: JSON

@@ -27,11 +27,11 @@ from typing import Any, Final, TypeVar
 import msgpack
 from xxhash import xxh3_64_digest
 
-from cache.cluster.storage import records
-from cache.cluster.storage.base import PENDING_BYTES_MAX, Identity
-from cache.cluster.storage.memory import SortedRecords
-from cache.cluster.storage.recorded import Found, Reader, RecordedStorage
-from cache.cluster.storage.records import Change, Cut, Record
+from cache.cluster.raft.storage import records
+from cache.cluster.raft.storage.base import PENDING_BYTES_MAX, Identity
+from cache.cluster.raft.storage.memory import SortedRecords
+from cache.cluster.raft.storage.recorded import Found, RecordedStorage, RecordReader
+from cache.cluster.raft.storage.records import Change, Cut, PutRecord
 from cache.errors import StorageError, StorageFullError
 from cache.testing.sim.kernel import Kernel
 
@@ -126,15 +126,15 @@ class SimDisk:
             position = changes[0]
         if position < len(data):
             self.happened["torn"] += 1
-        everything: list[Change] = [Record(*item) for item in self.content.content.items()]
+        everything: list[Change] = [PutRecord(*item) for item in self.content.content.items()]
         self._journal = bytearray(_frame(everything))
         self._synced_bytes = len(self._journal)
 
-    def reads(self, sealed: bytes) -> bytes:
+    def reads(self, packed: bytes) -> bytes:
         """Return a record as a read sees it, possibly with a flipped bit."""
         if not self._happens("flip", self.faults.flip):
-            return sealed
-        return _flipped(sealed, self.rng.randrange(8 * len(sealed)))
+            return packed
+        return _flipped(packed, self.rng.randrange(8 * len(packed)))
 
     # -- faults ----------------------------------------------------------------------------------
 
@@ -168,10 +168,10 @@ class SimDisk:
         Raises:
             KeyError: there is no such record.
         """
-        sealed = self.content.content[position]
-        damaged = _flipped(sealed, self.rng.randrange(8 * len(sealed)))
+        packed = self.content.content[position]
+        damaged = _flipped(packed, self.rng.randrange(8 * len(packed)))
         self.happened["rot"] += 1
-        change = Record(position, damaged)
+        change = PutRecord(position, damaged)
         self.content.apply([change])
         self._journal += _frame([change])
         self._synced_bytes = len(self._journal)
@@ -191,7 +191,8 @@ def _flipped(data: bytes, bit: int) -> bytes:
 
 def _frame(changes: Sequence[Change]) -> bytes:
     rows = [
-        (0, c.position, c.sealed) if isinstance(c, Record) else (1, c.first, c.end) for c in changes
+        (0, c.position, c.packed) if isinstance(c, PutRecord) else (1, c.first, c.end)
+        for c in changes
     ]
     payload: bytes = msgpack.packb(rows)
     return len(payload).to_bytes(4, "big") + xxh3_64_digest(payload) + payload
@@ -207,7 +208,7 @@ def _parse(data: bytes, position: int) -> tuple[int, list[Change]] | None:
     if xxh3_64_digest(payload) != data[position + 4 : start]:
         return None
     rows = msgpack.unpackb(payload)
-    return end, [Cut(one, two) if is_cut else Record(one, two) for is_cut, one, two in rows]
+    return end, [Cut(one, two) if is_cut else PutRecord(one, two) for is_cut, one, two in rows]
 
 
 class _DiskReader:
@@ -218,13 +219,13 @@ class _DiskReader:
 
     def find(self, position: bytes) -> bytes | None:
         """Return the record at `position`, or None."""
-        sealed = self._disk.content.find(position)
-        return None if sealed is None else self._disk.reads(sealed)
+        packed = self._disk.content.find(position)
+        return None if packed is None else self._disk.reads(packed)
 
     def find_from(self, first: bytes, end: bytes, limit: int) -> Found:
         """Return the records of a range."""
         found = self._disk.content.find_from(first, end, limit)
-        return [(position, self._disk.reads(sealed)) for position, sealed in found]
+        return [(position, self._disk.reads(packed)) for position, packed in found]
 
 
 class SimStorage(RecordedStorage):
@@ -246,10 +247,10 @@ class SimStorage(RecordedStorage):
         self.disk.recover()
         reader = _DiskReader(self.disk)
         if self.disk.content.content:
-            sealed = reader.find(records.IDENTITY_POSITION)
-            records.check_identity(sealed, self.identity, f"disk {self.disk.name}")
+            packed = reader.find(records.IDENTITY_POSITION)
+            records.check_identity(packed, self.identity, f"disk {self.disk.name}")
         else:
-            await self._submit([records.seal_identity(self.identity)])
+            await self._submit([records.pack_identity(self.identity)])
 
     async def _end(self) -> None:
         while self._syncing or self._waiting:
@@ -266,7 +267,7 @@ class SimStorage(RecordedStorage):
             self._write()
         return future
 
-    async def _read(self, job: Callable[[Reader], T]) -> T:
+    async def _read(self, job: Callable[[RecordReader], T]) -> T:
         return job(_DiskReader(self.disk))
 
     def _write(self) -> None:

@@ -53,7 +53,7 @@ class Work:
         return getattr(self.action, "__qualname__", type(self.action).__name__)
 
 
-class Lane:
+class ProcessLane:
     """The work of one process, in order."""
 
     __slots__ = (
@@ -103,10 +103,10 @@ class Kernel:
         self.seed = seed
         self.now = 0.0
         """Seconds since the start of the world."""
-        self.lanes: list[Lane] = []
-        self._timers: list[tuple[float, int, Lane, Work | None]] = []
+        self.lanes: list[ProcessLane] = []
+        self._timers: list[tuple[float, int, ProcessLane, Work | None]] = []
         self._sequence = 0
-        self._entered: Lane | None = None
+        self._entered: ProcessLane | None = None
         self._random_bits = self.random("schedule").getrandbits
         self._trace = xxh3_64()
 
@@ -114,7 +114,7 @@ class Kernel:
         """Return an independent random generator for `name`, derived from the seed."""
         return Random(f"{self.seed}/{name}")  # Text seeds use SHA-512, so they are reproducible.
 
-    def at(self, when: float, lane: Lane, work: Work | None) -> None:
+    def at(self, when: float, lane: ProcessLane, work: Work | None) -> None:
         """Run `work` on `lane` at an instant of virtual time. None ends the rest of a slow lane."""
         self._sequence += 1
         when = when if when > self.now else self.now

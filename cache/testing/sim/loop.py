@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, TypeVar
 
-from cache.testing.sim.kernel import Kernel, Lane, Work
+from cache.testing.sim.kernel import Kernel, ProcessLane, Work
 
 T = TypeVar("T")
 
@@ -94,7 +94,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def __init__(self, kernel: Kernel, name: str, oscillator: Oscillator | None = None) -> None:
         self.kernel = kernel
-        self.lane = Lane(kernel, name, partial(asyncio._set_running_loop, self))
+        self.lane = ProcessLane(kernel, name, partial(asyncio._set_running_loop, self))
         self.name = name
         self.errors: list[dict[str, Any]] = []  # Any: asyncio's exception context
         self.tasks: dict[SimTask[Any], None] = {}  # Any: results are not used here

@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from cache.cluster.ids import Address, parse_address
-from cache.cluster.transport.base import PacketHandler, ProtocolFactory
-from cache.testing.sim.kernel import Kernel, Lane, Work
+from cache.cluster.net.transport import PacketHandler, ProtocolFactory
+from cache.testing.sim.kernel import Kernel, ProcessLane, Work
 from cache.testing.sim.loop import SimLoop
 
 PACKET_BYTES_MAX: Final = 65_507
@@ -39,7 +39,7 @@ RESET: Final = "reset"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Link:
+class LinkConditions:
     """Conditions of one direction between two hosts."""
 
     latency: float = 0.0003
@@ -62,23 +62,23 @@ class SimNetwork:
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
         self.rng = kernel.random("network")
-        self.default = Link()
+        self.default = LinkConditions()
         self.listening: dict[Address, SimTransport] = {}
         self.affected: dict[str, int] = {}
         """How many packets and segments each kind of fault touched."""
-        self._links: dict[tuple[str, str], Link] = {}
+        self._links: dict[tuple[str, str], LinkConditions] = {}
         self._cuts: dict[tuple[str, str], bool] = {}
         """The directions that are cut, each with whether a firewall answers streams with a reset."""
         self._next_port = 20_000
         self.next_ephemeral = 40_000
         self.streams: dict[SimStream, None] = {}
         """Open ends of connections."""
-        self.kernel_lane = Lane(kernel, "network", lambda: None)
+        self.kernel_lane = ProcessLane(kernel, "network", lambda: None)
         """Work of the operating systems, which goes on while a process is paused."""
 
     # -- conditions --------------------------------------------------------------------------
 
-    def link(self, source: str, target: str) -> Link:
+    def link(self, source: str, target: str) -> LinkConditions:
         """Return the conditions from one host to another."""
         return self._links.get((source, target), self.default)
 
@@ -124,7 +124,7 @@ class SimNetwork:
         """Count one packet or segment that `fault` affected."""
         self.affected[fault] = self.affected.get(fault, 0) + 1
 
-    def delay(self, link: Link) -> float:
+    def delay(self, link: LinkConditions) -> float:
         """Draw a one-way delay in seconds."""
         return link.latency + self.rng.uniform(0, link.jitter)
 
@@ -362,11 +362,11 @@ class SimStream(asyncio.Transport):
         assert peer is not None, "both ends are made together"
         kernel.at(self._arrives_at, peer.lane(), Work(lambda: peer.arrive(segment)))
 
-    def lane(self) -> Lane:
+    def lane(self) -> ProcessLane:
         """Return the lane on which this end's data arrives."""
         return self._loop.lane
 
-    def _loop_lane(self) -> Lane:
+    def _loop_lane(self) -> ProcessLane:
         """Return the lane for retransmissions, which runs even while the process is paused or dead."""
         return self._network.kernel_lane
 
@@ -424,7 +424,7 @@ class SimStream(asyncio.Transport):
 
 
 class SimTransport:
-    """`cache.cluster.transport.base.Transport` on the simulated network."""
+    """`cache.cluster.net.transport.Transport` on the simulated network."""
 
     has_other_users = False
 

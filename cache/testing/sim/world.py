@@ -22,9 +22,9 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final, TypeVar
 
-from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.cluster.storage import Identity, Storage
+from cache.cluster.net.environment import Environment
+from cache.cluster.raft.storage import Identity, MemberStorage
 from cache.runtime.asyncio_cleanup import swap_running
 from cache.testing.sim.disk import SimDisk, SimStorage
 from cache.testing.sim.kernel import Kernel
@@ -82,7 +82,6 @@ class SimProcess:
         """Return the world as a node in this process sees it."""
         return Environment(
             clock=self.clock,
-            clock_origin=self.name,
             seed=self._seed,
             transport=self._transport,
             storage=self._storage,
@@ -91,7 +90,7 @@ class SimProcess:
             flushed=lambda data_dir: self._world.disk(self.host, data_dir).flushed,
         )
 
-    def _storage(self, data_dir: str, identity: Identity) -> Storage:
+    def _storage(self, data_dir: str, identity: Identity) -> MemberStorage:
         return SimStorage(self._world.disk(self.host, data_dir), identity)
 
     def _kept_name(self, data_dir: str, proposed: str) -> str:

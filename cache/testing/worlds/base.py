@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
-from cache.cluster.environment import Environment
 from cache.cluster.ids import Address, MemberId
-from cache.testing.members import Backend, LoopClient
+from cache.cluster.net.environment import Environment
+from cache.testing.members import LoopClient, MemberDriver
 
 ClientMaker = Callable[[Environment | None], ClusterClient]
 """Creates a client in an environment. None means the real environment."""
@@ -19,7 +19,7 @@ class UnsupportedFaultError(Exception):
     """This world cannot inject the fault; the test cluster turns it into a skipped test."""
 
 
-class WorldMember(Backend, Protocol):
+class WorldMember(MemberDriver, Protocol):
     """A running member."""
 
     id: MemberId

@@ -12,7 +12,7 @@ from typing import Final
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, format_address, parse_address
-from cache.cluster.transport.base import PacketHandler, ProtocolFactory
+from cache.cluster.net.transport import PacketHandler, ProtocolFactory
 from cache.testing.members import LoopClient
 from cache.testing.worlds.base import ClientMaker, UnsupportedFaultError
 from cache.testing.worlds.lan import DELAYING, Lan

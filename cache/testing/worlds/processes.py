@@ -21,8 +21,8 @@ from typing import Any, Final
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.system import system_environment
-from cache.cluster.transport.base import Transport
+from cache.cluster.net.system import system_environment
+from cache.cluster.net.transport import Transport
 from cache.errors import ConfigError
 from cache.testing.worlds.base import UnsupportedFaultError
 from cache.testing.worlds.machine import RealMachine

@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import Any
 
 from cache.cluster.config import TlsConfig
-from cache.cluster.environment import Environment
 from cache.cluster.ids import Address
-from cache.cluster.system import system_environment
+from cache.cluster.net.environment import Environment
+from cache.cluster.net.system import system_environment
 from cache.testing.proxy.dialler import (
     DetouringTransport,
     Guide,

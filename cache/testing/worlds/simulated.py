@@ -12,7 +12,7 @@ from cache.cluster.client.client import ClusterClient
 from cache.cluster.client.methods import call_method
 from cache.cluster.config import ClusterConfig
 from cache.cluster.node import Node
-from cache.cluster.storage.records import describe
+from cache.cluster.raft.storage.records import describe
 from cache.testing.members import LoopClient
 from cache.testing.sim.disk import DiskFaults, SimDisk
 from cache.testing.sim.world import SimProcess, World

@@ -56,6 +56,12 @@ def find_member_dumps(kept: str, cluster: str) -> list[Path]:
     return [path for path, header in headers.items() if not header or header.cluster == cluster]
 
 
+def missing_dumps(paths: list[Path]) -> list[str]:
+    """Return the names of the dumps that the writers of these expected of other processes."""
+    named = {name for header in filter(None, map(header_of, paths)) for name in header.others}
+    return sorted(named - {path.stem for path in paths})
+
+
 def _dumps_in(folders: list[Path]) -> list[Path]:
     found: dict[str, Path] = {}
     for folder in folders:

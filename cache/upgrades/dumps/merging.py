@@ -7,7 +7,7 @@ if that is a tombstone or has expired.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import chain, filterfalse, repeat
@@ -16,21 +16,21 @@ from typing import BinaryIO, Final, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
+from cache.features.imports.items import Stored, StoredEntry, StoredWrite
 from cache.runtime.clock import SystemClock
 from cache.runtime.logs import GuardedLogger
 from cache.upgrades.dumps.records import (
     NEVER,
-    Block,
-    End,
-    Evicted,
+    DumpBlock,
+    DumpEnd,
+    DumpEvicted,
+    DumpHeader,
     Evictions,
-    Header,
     header_of,
     open_dump,
     read_record,
 )
-from cache.upgrades.dumps.rows import HIDDEN, Maps, Row, stored_in
-from cache.upgrades.stored import Stored, StoredEntry, StoredWrite
+from cache.upgrades.dumps.rows import HIDDEN, DumpRow, Maps, stored_in
 
 logger = GuardedLogger(__name__)
 
@@ -45,7 +45,6 @@ def read_dumps(
     lifetime: float,
     *,
     max_idle: Callable[[str], float] = lambda _: math.inf,
-    written_at: Mapping[Path, float] | None = None,
     is_whole: bool = True,
 ) -> Iterator[Stored]:
     """Yield what the dumps hold, each thing once. Only one partition is in memory at a time.
@@ -56,11 +55,10 @@ def read_dumps(
         paths: the result of `find_dumps`.
         lifetime: the age in seconds above which a dump is not read.
         max_idle: returns the `max_idle` of a map in seconds. The age of a dump counts as idle time.
-        written_at: each dump's instant on the monotonic clock, if its header has the clocks of another host.
         is_whole: whether no host is missing. Otherwise only the entries of owned partitions are certain.
     """
     with ExitStack() as files:
-        opened = (_open(path, lifetime, written_at or {}, files) for path in paths)
+        opened = (_open(path, lifetime, files) for path in paths)
         dumps = _consistent([dump for dump in opened if dump is not None])
         for dump in dumps:
             _index(dump)
@@ -83,7 +81,7 @@ def last_version(paths: Iterable[Path]) -> int:
 class _Dump:
     path: Path
     file: BinaryIO
-    header: Header
+    header: DumpHeader
     written_at: float
     """On this process's monotonic clock."""
     offsets: dict[int, list[int]] = field(default_factory=dict)
@@ -95,19 +93,17 @@ def _is_value(item: Stored) -> bool:
     return isinstance(item, StoredEntry) or (isinstance(item, StoredWrite) and not item.is_applied)
 
 
-def _open(
-    path: Path, lifetime: float, written_at: Mapping[Path, float], files: ExitStack
-) -> _Dump | None:
+def _open(path: Path, lifetime: float, files: ExitStack) -> _Dump | None:
     if (file := open_dump(path)) is None:
         logger.warning(
             "dumps.ignored path=%s: not loaded, because it is no dump of this user", path
         )
         return None
     files.enter_context(file)
-    if not isinstance(header := read_record(file), Header):
+    if not isinstance(header := read_record(file), DumpHeader):
         _warn_torn(path, 0)
         return None
-    age = SystemClock.monotonic() - written_at[path] if path in written_at else header.age()
+    age = header.age()
     if age > lifetime:
         logger.warning(
             "dumps.too_old path=%s age=%.0f dump_lifetime=%.0f: not loaded, so its entries are lost."
@@ -149,9 +145,9 @@ def _index(dump: _Dump) -> None:
     while True:
         offset = dump.file.tell()
         record = read_record(dump.file)
-        if isinstance(record, End):
+        if isinstance(record, DumpEnd):
             return
-        if not isinstance(record, Block | Evicted):
+        if not isinstance(record, DumpBlock | DumpEvicted):
             _warn_torn(dump.path, offset)
             return
         dump.offsets.setdefault(record.partition, []).append(offset)
@@ -172,9 +168,9 @@ def _merged(dumps: list[_Dump], partition: int, max_idle: Callable[[str], float]
         for offset in dump.offsets.get(partition, ()):
             dump.file.seek(offset)
             record = read_record(dump.file)
-            if isinstance(record, Evicted):
+            if isinstance(record, DumpEvicted):
                 evicted.append(record.evictions)
-            elif isinstance(record, Block) and _is_plausible(max(record.versions, default=0)):
+            elif isinstance(record, DumpBlock) and _is_plausible(max(record.versions, default=0)):
                 _merge(maps, record, dump.written_at, max_idle)
     for evictions in evicted:
         if not evictions.map.startswith(HIDDEN) and _is_plausible(evictions.version):
@@ -182,16 +178,18 @@ def _merged(dumps: list[_Dump], partition: int, max_idle: Callable[[str], float]
     return maps
 
 
-def _merge(maps: Maps, block: Block, written_at: float, max_idle: Callable[[str], float]) -> None:
+def _merge(
+    maps: Maps, block: DumpBlock, written_at: float, max_idle: Callable[[str], float]
+) -> None:
     age = SystemClock.monotonic() - written_at
     idle = {name for name in block.maps if not name.startswith(HIDDEN) and age >= max_idle(name)}
     names = chain.from_iterable(map(repeat, block.maps, block.counts))
     columns = block.keys, block.values, block.versions, _each(block.origins), _each(block.ttls)
     for name, key, value, version, origin, ttl in zip(names, *columns, strict=False):
         if name in idle and value is not None:
-            row = Row(version, origin - 1, None, 0.0)  # The same version in a later dump stays.
+            row = DumpRow(version, origin - 1, None, 0.0)  # The same version in a later dump stays.
         else:
-            row = Row(version, origin, value, math.inf if ttl == NEVER else written_at + ttl)
+            row = DumpRow(version, origin, value, math.inf if ttl == NEVER else written_at + ttl)
         rows = maps.setdefault(name, {})
         if (held := rows.get(key)) is None or row.replaces(held):
             rows[key] = row
@@ -201,7 +199,7 @@ def _each(column: list[T]) -> Iterable[T]:
     return repeat(column[0]) if len(column) == 1 else column
 
 
-def _evict(rows: dict[bytes, Row], evictions: Evictions) -> None:
+def _evict(rows: dict[bytes, DumpRow], evictions: Evictions) -> None:
     """Repeat evictions, because the evicted value may have replaced one that another dump still has."""
     for key, row in rows.items():
         if row.version > evictions.version:
@@ -209,7 +207,7 @@ def _evict(rows: dict[bytes, Row], evictions: Evictions) -> None:
         hashed = xxh3_64_intdigest(key)
         hashes = hashed, xxh3_64_intdigest(key, seed=row.version + 1)
         if hashed % evictions.part_count == evictions.part and evictions.kept.isdisjoint(hashes):
-            rows[key] = Row(row.version, row.origin, None, 0.0)
+            rows[key] = DumpRow(row.version, row.origin, None, 0.0)
 
 
 def _is_plausible(version: int) -> bool:

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from cache.upgrades.stored import Segment
+from cache.features.imports.items import Segment
 
 SEGMENTS_MAX: Final = 256
 

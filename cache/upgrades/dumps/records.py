@@ -3,7 +3,8 @@
     cachegrid dump 1       one line
     records                length of the content (4 bytes, big-endian), its xxh3_64 (8 bytes), the content
 
-Contents are MessagePack arrays: a `Header`, `Block` and `Evicted` records of each partition, and an `End`.
+Contents are MessagePack arrays: a `DumpHeader`, then `DumpBlock` and `DumpEvicted` records of each partition,
+and a `DumpEnd`.
 A file may end anywhere if its writer was killed. The structs omit trailing fields that an import can ignore.
 """
 
@@ -37,7 +38,7 @@ class _Array(msgspec.Struct, frozen=True, array_like=True):
     pass
 
 
-class Header(_Array, frozen=True, tag=1):
+class DumpHeader(_Array, frozen=True, tag=1):
     """The first record. Times to live count from its clocks."""
 
     cluster: str
@@ -75,7 +76,7 @@ class Header(_Array, frozen=True, tag=1):
         return max(now - (self.agreed if was_ahead else self.wall), 0.0)
 
 
-class Block(_Array, frozen=True, tag=2):
+class DumpBlock(_Array, frozen=True, tag=2):
     """Rows of one partition, as columns. The greater (version, origin) of a key wins."""
 
     partition: int
@@ -113,18 +114,18 @@ class Evictions(_Array, frozen=True):
     """Hashes of keys. That of a value that was loaded from a database also covers its version."""
 
 
-class Evicted(_Array, frozen=True, tag=4):
+class DumpEvicted(_Array, frozen=True, tag=4):
     """Evictions in one partition."""
 
     partition: int
     evictions: Evictions
 
 
-class End(_Array, frozen=True, tag=3):
+class DumpEnd(_Array, frozen=True, tag=3):
     """The last record of a complete dump."""
 
 
-Record = Header | Block | Evicted | End
+Record = DumpHeader | DumpBlock | DumpEvicted | DumpEnd
 
 
 def open_dump(path: Path) -> BinaryIO | None:
@@ -148,12 +149,12 @@ def open_dump(path: Path) -> BinaryIO | None:
     return None
 
 
-def header_of(path: Path) -> Header | None:
+def header_of(path: Path) -> DumpHeader | None:
     """Return the header of a dump, or None if it has none."""
     if (file := open_dump(path)) is None:
         return None
     with file:
-        return header if isinstance(header := read_record(file), Header) else None
+        return header if isinstance(header := read_record(file), DumpHeader) else None
 
 
 def read_record(file: BinaryIO) -> Record | None:

@@ -10,8 +10,7 @@ from typing import Final
 import msgspec
 
 from cache.errors import CodecError
-from cache.runtime.logs import GuardedLogger
-from cache.upgrades.stored import (
+from cache.features.imports.items import (
     Place,
     Segment,
     Stored,
@@ -21,6 +20,7 @@ from cache.upgrades.stored import (
     StoredTopic,
     StoredWrite,
 )
+from cache.runtime.logs import GuardedLogger
 from cache.values.codec import decode_key, decode_value, tags_of, untagged
 
 logger = GuardedLogger(__name__)
@@ -47,7 +47,7 @@ LOADED: Final = 1 << 62
 """The lowest origin of a loaded value: 1 | 42 bits of wall milliseconds | 20 bits of a hash."""
 
 
-class Row(msgspec.Struct, frozen=True, gc=False):
+class DumpRow(msgspec.Struct, frozen=True, gc=False):
     """One version of a key."""
 
     version: int
@@ -57,14 +57,14 @@ class Row(msgspec.Struct, frozen=True, gc=False):
     """None for a tombstone."""
     expires_at: float
 
-    def replaces(self, held: Row) -> bool:
+    def replaces(self, held: DumpRow) -> bool:
         """Return whether this row wins. With the same version, it can only end the value sooner."""
         if self.version != held.version or self.origin != held.origin:
             return (self.version, self.origin) > (held.version, held.origin)
         return held.value is not None and (self.value is None or self.expires_at < held.expires_at)
 
 
-Maps = dict[str, dict[bytes, Row]]
+Maps = dict[str, dict[bytes, DumpRow]]
 
 
 class _Intent(msgspec.Struct, frozen=True, array_like=True):
@@ -126,7 +126,7 @@ def _unfinished(maps: Maps, name: str, key: bytes, value: bytes, now: float) -> 
 
 
 def _write(
-    name: str, key: bytes, value: bytes | None, row: Row, ttl: float, *, is_applied: bool
+    name: str, key: bytes, value: bytes | None, row: DumpRow, ttl: float, *, is_applied: bool
 ) -> StoredWrite:
     if value is None:
         return StoredWrite(name, key, None, row.version, is_applied, math.inf)

@@ -8,31 +8,31 @@ from typing import Any, Final
 
 from msgspec.structs import astuple
 
-from cache.durable.data import moving
-from cache.durable.data.duties import next_tick
-from cache.durable.data.moving import PAGE_BYTES, PAGE_ROWS, Move
-from cache.durable.data.operation import Operation
-from cache.durable.data.requests import receipt_of
-from cache.durable.data.rows import (
+from cache.database.base import Database
+from cache.database.jobs import moving
+from cache.database.jobs.duties import next_tick
+from cache.database.jobs.moving import PAGE_BYTES, PAGE_ROWS, Move
+from cache.database.jobs.operation import Operation
+from cache.database.jobs.requests import receipt_of
+from cache.database.jobs.rows import (
     CLEANUP_OFFSET,
     Details,
-    Ending,
-    Kept,
     Lane,
+    Retention,
+    RunEnding,
     RunState,
     ScheduleRecord,
     StepRecord,
     Why,
     ending_name,
 )
-from cache.durable.data.tables import encode
-from cache.durable.data.transitions import ROW_BYTES
-from cache.durable.databases.base import Database
-from cache.durable.moving import Side
+from cache.database.jobs.tables import encode
+from cache.database.jobs.transitions import ROW_BYTES
+from cache.database.moving import MoveSide
 from cache.errors import ConfigError
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.threads import in_thread
-from cache.upgrades.jobs.records import OldRun, OnDamage, Records, raise_damage, shard_of
+from cache.upgrades.jobs.records import OldRun, OnDamage, ShardRecords, raise_damage, shard_of
 from cache.values.codec import decode_value
 
 # Any: the values of columns and the results of operations, in this whole module.
@@ -54,22 +54,24 @@ async def take_over(
 ) -> None:
     """Apply the operations of `convert`. Several processes may do so at once, and any may be killed."""
     operations = convert(shards, token, database.clock.wall(), name, on_damage)
-    side, count = Side(database), 0
+    side, count = MoveSide(database), 0
     while (operation := await in_thread(next, operations, None)) is not None:
-        if isinstance(operation, moving.Reserve):
+        if isinstance(operation, moving.ReserveTarget):
             await reserve(database, operation.move)
         else:
             await side.apply(operation)
-        if isinstance(operation, moving.Put) and operation.table == "runs":
+        if isinstance(operation, moving.PutPage) and operation.table == "runs":
             count += len(operation.rows)
     logger.info("durable.migrated runs=%d: from %s", count, SOURCE)
 
 
 async def reserve(database: Database, move: Move) -> None:
     """Close a database for a migration, or raise `ConfigError` if it is in use."""
-    side = Side(database)
+    side = MoveSide(database)
     try:
-        await side.apply(moving.Reserve(move, SOURCE, (await side.inspect())[1], will_clear=False))
+        await side.apply(
+            moving.ReserveTarget(move, SOURCE, (await side.inspect())[1], will_clear=False)
+        )
     except ConfigError as error:
         raise ConfigError(
             f"both cachegrid 0.1 and this release have stored work for this app, and {error}"
@@ -99,26 +101,26 @@ def convert(
     """
     move, rows = (
         move_of(name or str(token)),
-        _Rows(Records(shards, on_damage), token, now, on_damage),
+        _Rows(ShardRecords(shards, on_damage), token, now, on_damage),
     )
-    yield moving.Reserve(move, SOURCE, [], will_clear=False)
+    yield moving.ReserveTarget(move, SOURCE, [], will_clear=False)
     for table, found in rows.tables().items():
         page, size = list[tuple[Any, ...]](), 0
         for row in found:
             page.append(row)
             size += sum(len(value) for value in row if isinstance(value, bytes | str))
             if len(page) == PAGE_ROWS or size >= PAGE_BYTES:
-                yield moving.Put(move, table, page)
+                yield moving.PutPage(move, table, page)
                 page, size = [], 0
         if page:
-            yield moving.Put(move, table, page)
-    yield moving.Open(move, moving.Totals(token, rows.history_bytes))
+            yield moving.PutPage(move, table, page)
+    yield moving.OpenTarget(move, moving.MovedTotals(token, rows.history_bytes))
 
 
 class _Rows:
     """The rows of `LAYOUTS` for old records. Only expiries depend on `now`, so all repetitions agree."""
 
-    def __init__(self, old: Records, token: int, now: float, on_damage: OnDamage) -> None:
+    def __init__(self, old: ShardRecords, token: int, now: float, on_damage: OnDamage) -> None:
         self.history_bytes = 0
         self._old, self._token, self._now = old, token, now
         self._awaits: list[tuple[str, int, str, str]] = []
@@ -216,15 +218,15 @@ class _Rows:
             has_steps=bool(steps),
             is_awaited=run.id in self._awaited,
         )
-        state, due, kept = run.state, None, Kept.ALWAYS
+        state, due, kept = run.state, None, Retention.ALWAYS
         payload = self._old.arguments.get(run.id, b"")
         if not state.has_ended or (run.needs_cleanup and steps):
             state = RunState.WAITING if state is RunState.RUNNING else state
             due = _wait(run, turn, {name for name, _, _ in mail}, details)
         else:
-            kept = Kept.KEYED if run.is_keyed else Kept.FINISHED
+            kept = Retention.KEYED if run.is_keyed else Retention.FINISHED
             kept, payload = (
-                (Kept.FAILED, payload) if state is RunState.FAILED else (kept, run.result)
+                (Retention.FAILED, payload) if state is RunState.FAILED else (kept, run.result)
             )
             details.size = ROW_BYTES + len(run.result) + len(encode(details.failure))
             details.size += sum(len(record) + 50 for _, record in steps)
@@ -266,7 +268,7 @@ def _lane_of(run: OldRun, *, is_scheduled: bool) -> Lane:
     return Lane(run.task, run.version, "", queue, run.priority, run.on, bool(run.call_id))
 
 
-def _ending_of(run: OldRun) -> Ending:
+def _ending_of(run: OldRun) -> RunEnding:
     if run.state is RunState.DONE:
-        return Ending(run.id, run.task, run.result)
-    return Ending(run.id, run.task, None, run.failure if run.state is RunState.FAILED else None)
+        return RunEnding(run.id, run.task, run.result)
+    return RunEnding(run.id, run.task, None, run.failure if run.state is RunState.FAILED else None)

@@ -10,10 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from cache.durable.data.moving import Move
-from cache.durable.data.rows import Gate
-from cache.durable.databases.base import Database
-from cache.durable.moving import Side
+from cache.database.base import Database
+from cache.database.jobs.moving import Move
+from cache.database.jobs.rows import MoveState
+from cache.database.moving import MoveSide
 from cache.errors import ConfigError
 from cache.runtime.system.files import sync_folder
 from cache.runtime.system.locks import lock_file, open_folder, unlock_file
@@ -57,9 +57,9 @@ def _is_pending(folder: Path) -> bool:
 async def _take_over(database: Database, folder: Path, on_damage: OnDamage) -> None:
     _refuse_older_processes(folder)
     stop, name = await in_thread(journal.end, folder)
-    status, _ = await Side(database).inspect()
+    status, _ = await MoveSide(database).inspect()
     is_imported = Move(status.origin, status.origin_attempt) == convert.move_of(name)
-    if _files(folder) != [stop] and (status.state is Gate.FILLING or not is_imported):
+    if _files(folder) != [stop] and (status.state is MoveState.FILLING or not is_imported):
         old = await in_thread(journal.Journal, folder, on_damage)
         if on_damage is not raise_damage:
             await in_thread(_keep, folder)

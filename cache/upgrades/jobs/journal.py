@@ -38,7 +38,7 @@ Grant = tuple[int, str]
 """The token and the owner of a shard."""
 
 
-class Entry(msgspec.Struct, array_like=True, gc=False):
+class JournalEntry(msgspec.Struct, array_like=True, gc=False):
     """One append to a log."""
 
     writer: str = ""
@@ -98,7 +98,7 @@ class Journal:
         if data[:_FIRST_BYTES] != _beginning(data[:MARK_BYTES], FORMAT):
             self._on_damage(str(path), "its beginning cannot be read")
         for record in _records(data):
-            entry = msgspec.msgpack.decode(record, type=Entry)
+            entry = msgspec.msgpack.decode(record, type=JournalEntry)
             if checksums[entry.flushed_count : entry.flushed_count + 1] != [entry.flushed_checksum]:
                 self._on_damage(str(path), "a flushed entry cannot be read")
             checksums.append(crc32(record, checksums[-1]))
@@ -107,7 +107,7 @@ class Journal:
                 return True
         return False
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry: JournalEntry) -> None:
         """Apply an entry. The first claim that saw a token wins, and an outdated token voids all writes."""
         for shard, seen, (token, _) in entry.claims:
             if seen >= self.tokens.get(shard, 0):
@@ -148,7 +148,9 @@ def end(folder: Path) -> tuple[Path, str]:
             suppress(FileNotFoundError),
             os.fdopen(open_file(path, os.O_RDWR | os.O_APPEND), "r+b", 0) as log,
         ):
-            log.write(_frame(log.read(MARK_BYTES), msgspec.msgpack.encode(Entry(is_end=True))))
+            log.write(
+                _frame(log.read(MARK_BYTES), msgspec.msgpack.encode(JournalEntry(is_end=True)))
+            )
             sync_data(log.fileno())
         put_stop(folder / f"{last + 1}.log", may_replace=False)
 

@@ -18,8 +18,8 @@ from typing import Any, Final
 import msgspec
 import psycopg
 
-from cache.durable.databases.base import Database
-from cache.durable.databases.postgres.connection import Connection, failure
+from cache.database.base import Database
+from cache.database.postgres.connection import PostgresConnection, failure
 from cache.errors import ConfigError
 from cache.runtime.threads import in_thread
 from cache.upgrades.jobs import convert
@@ -120,9 +120,9 @@ def _run(url: str, name: str, *statements: str) -> list[Any]:
 
 
 @contextmanager
-def _transaction(url: str) -> Iterator[Connection]:
+def _transaction(url: str) -> Iterator[PostgresConnection]:
     try:
-        with closing(Connection(url, TIMEOUT)) as connection:
+        with closing(PostgresConnection(url, TIMEOUT)) as connection:
             connection.send("BEGIN ISOLATION LEVEL READ COMMITTED")
             yield connection
             connection.run("COMMIT")

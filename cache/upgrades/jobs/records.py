@@ -12,9 +12,9 @@ from typing import Final, NoReturn
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from cache.durable.data.rows import Attempt, RunState, StepKind, Why
-from cache.durable.placement import Workers
-from cache.durable.values import Failure
+from cache.database.jobs.placement import Workers
+from cache.database.jobs.rows import Attempt, RunState, StepKind, Why
+from cache.database.jobs.values import Failure
 from cache.errors import CorruptStorageError
 
 SHARD_COUNT: Final = 256
@@ -129,7 +129,7 @@ class OldSingleton(msgspec.Struct, array_like=True, gc=False):
     error: str | None
 
 
-class Records:
+class ShardRecords:
     """The decoded records of all shards, by name and part."""
 
     def __init__(

@@ -11,10 +11,10 @@ from typing import Final
 
 import pytest
 
-from cache.cluster.transport.handshake import Handshake, Side, derive_key
-from cache.cluster.wire import frames
-from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.packets import HEADER_BYTES, MemberUpdate, Packet, PacketCodec
+from cache.cluster.membership.packets import HEADER_BYTES, MemberUpdate, Packet, PacketCodec
+from cache.cluster.net import frames
+from cache.cluster.net.frames import encode_frame
+from cache.cluster.net.handshake import Handshake, StreamSide, derive_key
 from tests.support.fuzz import seeds
 from tests.support.fuzz.base import Target, Violation
 from tests.support.fuzz.mutate import HUGE_HEADERS, LENGTHS, PacketMutation
@@ -70,13 +70,13 @@ async def test_saved_findings_are_fixed(path: Path) -> None:
 
 
 @pytest.mark.parametrize("secret", [None, seeds.SECRET])
-async def test_hostile_bodies_with_a_good_seal_are_dropped(secret: str | None) -> None:
+async def test_hostile_bodies_with_a_good_sign_are_dropped(secret: str | None) -> None:
     """Huge counts, deep nesting and an empty body each count as one dropped packet."""
     target = PacketTarget(secret)
     await target.reset()
     mutation = PacketMutation(seeds.CLUSTER, secret)
 
-    outcomes = {target.feed(mutation._seal(body, Random(1))) for body in HOSTILE_BODIES}
+    outcomes = {target.feed(mutation._sign(body, Random(1))) for body in HOSTILE_BODIES}
 
     assert outcomes <= {"malformed", "too_short"}
 
@@ -92,7 +92,7 @@ async def test_updates_with_addresses_of_nobody_are_survived(secret: str | None)
     for number, text in enumerate(texts):
         record = seeds.a_record(0, id=f"m{number}#1", address=text)
         update = MemberUpdate(record=record, accuser=record.id)
-        outcome = target.feed(codec.seal(Packet(sender=seeds.IDS[0], parts=[update])))
+        outcome = target.feed(codec.sign(Packet(sender=seeds.IDS[0], parts=[update])))
         assert outcome.startswith("accepted")
 
 
@@ -115,7 +115,7 @@ async def test_hostile_bodies_end_a_connection(
     """Each hostile body closes the connection, at either end, before and after the handshake."""
     target = kind(secret=secret, established=established)
     frame = frames.GREETING if not established else frames.REQUEST
-    if established and target.peer_role is Side.ACCEPTOR:
+    if established and target.peer_role is StreamSide.ACCEPTOR:
         frame = frames.REPLY
 
     for body in HOSTILE_BODIES:
@@ -163,7 +163,7 @@ async def test_an_answer_to_a_stranger_would_be_noticed() -> None:
     assert target._service is not None
     target._service._codec = PacketCodec(cluster_name=seeds.CLUSTER, secret=seeds.OTHER_SECRET)
     packet = Packet(sender=seeds.IDS[0], parts=[])
-    payload = target._service._codec.seal(packet)
+    payload = target._service._codec.sign(packet)
     assert len(payload) > HEADER_BYTES
 
     with pytest.raises(Violation, match="unauthenticated packet"):
@@ -177,7 +177,7 @@ async def test_a_stranger_who_guessed_the_secret_would_be_noticed(
     """The handshake check fires for a peer that has the right key and knows the nonces in advance."""
     target = kind(secret=seeds.SECRET, established=False)
     role, key = target.peer_role, derive_key(seeds.SECRET)
-    ours = Side.ACCEPTOR if role is Side.INITIATOR else Side.INITIATOR
+    ours = StreamSide.ACCEPTOR if role is StreamSide.INITIATOR else StreamSide.INITIATOR
     stranger = Handshake(role, seeds.a_hello(), key)
     said = seeds.greetings(stranger, Handshake(ours, seeds.a_hello(seeds.LOCAL_ID), key))
 

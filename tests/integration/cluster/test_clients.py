@@ -16,9 +16,10 @@ import trustme
 
 import cache
 from cache.cluster import ClusterConfig, LimitsConfig, Node, TlsConfig
-from cache.cluster.client import blocking, line
+from cache.cluster.client import blocking
+from cache.cluster.client import blocking_connection as line
 from cache.cluster.ids import parse_address
-from cache.cluster.transport import inbound, rpc
+from cache.cluster.net import inbound, rpc
 from cache.errors import CodecError, JoinRefusedError, OperationTimeoutError, UnavailableError
 from tests.support.ports import free_port
 

@@ -9,8 +9,8 @@ import pytest
 
 from cache import ConfigError, JoinRefusedError
 from cache.cluster import ClusterClient, ClusterConfig, Node
-from cache.cluster.credentials import Credentials, user_secret, user_token
-from cache.cluster.system import system_environment
+from cache.cluster.net.credentials import Credentials, user_secret, user_token
+from cache.cluster.net.system import system_environment
 from cache.runtime.clock import SystemClock
 from cache.runtime.system import machine
 from cache.testing import TestCluster, cluster_test
@@ -109,7 +109,7 @@ async def test_a_secret_that_others_could_know_is_not_used(become, spoil, cause)
 @cluster_test("simulated", size=2)
 async def test_a_simulated_cluster_reads_no_secret(cluster: TestCluster):
     with pytest.MonkeyPatch.context() as patch:
-        patch.delattr("cache.cluster.credentials.user_secret")
+        patch.delattr("cache.cluster.net.credentials.user_secret")
         await cluster.add_member()
 
     await cluster.wait_for_convergence()

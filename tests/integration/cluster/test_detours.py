@@ -13,8 +13,8 @@ import pytest
 from cache import Cache
 from cache.cluster import ClusterClient
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import ProtocolFactory
-from cache.cluster.transport.detours import DIRECT_INTERVAL
+from cache.cluster.net.detours import DIRECT_INTERVAL
+from cache.cluster.net.transport import ProtocolFactory
 from cache.testing import MapHandle, TestCluster, cluster_test, run_cluster
 from cache.testing.sim.network import SimStream, SimTransport
 from tests.support.inside import node_of, run_on

@@ -12,26 +12,11 @@ from typing import Final
 import msgspec
 import pytest
 
-from cache.cluster.calls.messages import FetchRoutes, Ran, Read, Run
 from cache.cluster.client.messages import CallMap
 from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.membership.messages import MemberRecord
-from cache.cluster.node import Node
-from cache.cluster.replication.messages import Replicate
-from cache.cluster.transport.handshake import (
-    Handshake,
-    HandshakeState,
-    Side,
-    derive_key,
-    new_hello,
-)
-from cache.cluster.transport.messages import Rejection
-from cache.cluster.transport.seals import Sealer
-from cache.cluster.wire import frames
-from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.messages import Failure, encode_message
-from cache.cluster.wire.packets import (
+from cache.cluster.membership.packets import (
     HEADER_BYTES,
     NUMBER_FIRST,
     MemberUpdate,
@@ -39,12 +24,26 @@ from cache.cluster.wire.packets import (
     PacketCodec,
     Ping,
 )
-from cache.cluster.wire.registry import Request, decode_greeting, decode_reply
+from cache.cluster.net import frames
+from cache.cluster.net.frames import encode_frame
+from cache.cluster.net.greetings import Rejection, decode_greeting
+from cache.cluster.net.handshake import (
+    Handshake,
+    HandshakeState,
+    StreamSide,
+    derive_key,
+    new_hello,
+)
+from cache.cluster.net.messages import Request, WireError, decode_reply, encode_message
+from cache.cluster.net.signing import Signer
+from cache.cluster.node import Node
+from cache.cluster.replication.call_messages import FetchRoutes, Ran, Read, RunOperations
+from cache.cluster.replication.messages import Replicate
 from cache.features.entries.operations import Edits, Put
 from cache.store.addresses import locate_in_cluster
 from tests.support.fuzz.mutate import packet_key, packet_mac
 from tests.support.remote import member_at
-from tests.unit.cluster.transport.support import RawPeer, connect_raw, eventually
+from tests.unit.cluster.net.support import RawPeer, connect_raw, eventually
 
 pytestmark = pytest.mark.sockets
 
@@ -124,7 +123,7 @@ async def greeted(node: Node) -> RawPeer:
     hello = new_hello(
         cluster_name="cache", partition_count=0, member="", address="", nonce=b"n" * 16
     )
-    handshake = Handshake(Side.INITIATOR, hello, derive_key(node.config.secret or SECRET))
+    handshake = Handshake(StreamSide.INITIATOR, hello, derive_key(node.config.secret or SECRET))
     said = handshake.start()
     for index in range(2):
         for body in said:
@@ -134,7 +133,7 @@ async def greeted(node: Node) -> RawPeer:
     assert handshake.state is HandshakeState.DONE
     keys = handshake.stream_keys()
     assert keys is not None
-    peer.sealer = Sealer(keys[0])
+    peer.signer = Signer(keys[0])
     return peer
 
 
@@ -242,7 +241,7 @@ async def test_another_protocol_version_is_refused_with_the_reason(node: Node) -
 async def test_requests_of_a_stranger_change_nothing_and_get_no_answer(node: Node) -> None:
     """The node handles no frame that follows an unauthenticated hello."""
     before = state_of(node)
-    set_key = Run(7, 1, [(1, 0.0, msgspec.msgpack.encode(Put(AT, b"\x01", None, ())))])
+    set_key = RunOperations(7, 1, [(1, 0.0, msgspec.msgpack.encode(Put(AT, b"\x01", None, ())))])
     requests = [
         encode_frame(frames.REQUEST, 1, encode_message(m)) for m in (FetchRoutes(0), set_key)
     ]
@@ -282,13 +281,13 @@ async def test_a_senseless_request_is_refused_and_its_connection_goes_on(
     """It is the caller's fault, and is said to be: nothing fails here, so nothing is logged."""
     before = state_of(open_node)
     client = await connected(open_node.address)
-    await client.greet(Side.INITIATOR)
+    await client.greet(StreamSide.INITIATOR)
 
     client.write(encode_frame(frames.REQUEST, 1, encode_message(request_)))
     await eventually(partial(_has_frames, client, 3))
 
     failure = decode_reply(client.frames()[2][2])
-    assert isinstance(failure, Failure)
+    assert isinstance(failure, WireError)
     assert failure.kind in {"RemoteProtocolError", "NotOwnerError"}
     assert not client.lost
     assert before == state_of(open_node)
@@ -314,15 +313,15 @@ async def test_a_senseless_operation_is_refused_beside_a_good_one(open_node, ope
     body = operation if isinstance(operation, bytes) else msgspec.msgpack.encode(operation)
     good = msgspec.msgpack.encode(Put(locate_in_cluster("users", b"sgood"), b"\x00v", None, ()))
     client = await connected(open_node.address)
-    await client.greet(Side.INITIATOR)
+    await client.greet(StreamSide.INITIATOR)
 
-    request = Run(7, 1, [(1, 0.0, body), (2, 0.0, good)])
+    request = RunOperations(7, 1, [(1, 0.0, body), (2, 0.0, good)])
     client.write(encode_frame(frames.REQUEST, 1, encode_message(request)))
     await eventually(partial(_has_frames, client, 3))
 
     reply = decode_reply(client.frames()[2][2])
     assert isinstance(reply, Ran)
-    assert isinstance(reply.outcomes[0], Failure)
+    assert isinstance(reply.outcomes[0], WireError)
     assert "RemoteProtocolError" == reply.outcomes[0].kind
     assert ["good"] == [key async for key in open_node.map("users").scan()]
     assert "failed" not in caplog.text
@@ -396,15 +395,15 @@ async def test_packets_of_strangers_are_dropped_counted_and_not_answered(
     spoofer = await spoof(node.address)
     before, known = state_of(node), str(node.id)
     packet = Packet(sender="x#1", parts=[Ping(sequence=1, target=known)])
-    ours = PacketCodec(cluster_name="cache", secret=SECRET).seal(packet)
+    ours = PacketCodec(cluster_name="cache", secret=SECRET).sign(packet)
     strange = {
         "too_short": ours[:10],
         "not_ours": b"XX" + ours[2:],
         "version": ours[:2] + b"\x63" + ours[3:],
-        "other_cluster": PacketCodec(cluster_name="other", secret=SECRET).seal(packet),
-        "bad_mac": PacketCodec(cluster_name="cache", secret="guessed wrong").seal(packet),
+        "other_cluster": PacketCodec(cluster_name="other", secret=SECRET).sign(packet),
+        "bad_mac": PacketCodec(cluster_name="cache", secret="guessed wrong").sign(packet),
     }
-    cut = [ours[:-1], ours + b"\x00", PacketCodec(cluster_name="cache", secret=None).seal(packet)]
+    cut = [ours[:-1], ours + b"\x00", PacketCodec(cluster_name="cache", secret=None).sign(packet)]
 
     for payload in (*strange.values(), *cut):
         spoofer.send(payload)
@@ -419,11 +418,11 @@ async def test_packets_of_strangers_are_dropped_counted_and_not_answered(
     assert before == state_of(node)
 
 
-async def test_a_good_seal_over_a_bad_body_is_dropped_and_counted(node: Node, spoof: Spoof) -> None:
+async def test_a_good_sign_over_a_bad_body_is_dropped_and_counted(node: Node, spoof: Spoof) -> None:
     """A member that knows the secret may still be broken."""
     spoofer = await spoof(node.address)
-    sealed = PacketCodec(cluster_name="cache", secret=SECRET).seal(Packet(sender="x#1", parts=[]))
-    header, key = sealed[:HEADER_BYTES], packet_key(SECRET)
+    signed = PacketCodec(cluster_name="cache", secret=SECRET).sign(Packet(sender="x#1", parts=[]))
+    header, key = signed[:HEADER_BYTES], packet_key(SECRET)
     assert key is not None
     number = msgspec.msgpack.encode(NUMBER_FIRST + 1)
     bodies = [
@@ -493,7 +492,7 @@ async def test_updates_with_impossible_addresses_do_not_stop_the_prober(
 
     for record in records:
         update = MemberUpdate(record=record, accuser=record.id)
-        spoofer.send(codec.seal(Packet(sender=record.id, parts=[update])))
+        spoofer.send(codec.sign(Packet(sender=record.id, parts=[update])))
 
     # They are welcomed, probed, suspected and buried: the machine's timers go on.
     # A control character is no address at all: that record is refused where it arrives.
@@ -508,7 +507,7 @@ async def test_a_reply_to_nobody_is_a_broken_protocol(node: Node) -> None:
     """The calling side asks; it does not answer."""
     peer = await greeted(node)
 
-    peer.write(encode_frame(frames.REPLY, 1, encode_message(Failure("ClosedError", "x"))))
+    peer.write(encode_frame(frames.REPLY, 1, encode_message(WireError("ClosedError", "x"))))
 
     await eventually(lambda: peer.lost)
     assert 1 == count(node, "rpc.malformed")

@@ -15,14 +15,14 @@ from cache.cluster import ClusterConfig, Node
 from cache.cluster.ids import VISITOR_TAG, Address
 from cache.cluster.membership.messages import CallBack
 from cache.cluster.membership.reachability import UNANSWERED_MAX
-from cache.cluster.transport.base import ProtocolFactory
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.registry import Reply
+from cache.cluster.net.messages import Reply
+from cache.cluster.net.rpc import Peer
+from cache.cluster.net.transport import ProtocolFactory
 from cache.errors import UnavailableError
 from cache.testing import TestCluster, run_cluster
 from cache.testing.sim.network import SimStream, SimTransport
 from tests.support.inside import node_of, run_on
-from tests.unit.cluster.consistent.groups import pause
+from tests.unit.consistent.groups import pause
 
 
 class Firewall:

@@ -21,12 +21,12 @@ from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import TlsConfig
 from cache.cluster.ids import Address, MemberId, parse_address
 from cache.cluster.membership.messages import MemberRecord
-from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec
+from cache.cluster.membership.packets import MemberUpdate, Packet, PacketCodec
 from cache.errors import CacheError, ConfigError, JoinRefusedError, UnavailableError
 from cache.testing import TestCluster, cluster_test
 from cache.testing.worlds.sockets import SocketsWorld
 from tests.support.remote import member_at
-from tests.unit.cluster.transport.support import eventually
+from tests.unit.cluster.net.support import eventually
 
 OLD, NEW = "the old secret", "the new secret"
 KEYS = {f"key-{number}": number for number in range(300)}
@@ -290,11 +290,11 @@ def _reading(node: Node, name: str) -> float:
 
 
 async def test_packet_of_a_life_that_is_over_brings_nobody_back() -> None:
-    """Recorded weeks ago, sealed with the present secret: nobody believes it before a stream confirms it."""
+    """Recorded weeks ago, signed with the present secret: nobody believes it before a stream confirms it."""
     async with Node(ClusterConfig.local(secret=OLD)) as node:
         ghost = _record("ghost#0123456789abcdef", "127.0.0.1:9")
         codec = PacketCodec(cluster_name="cache", secret=OLD)
-        payload = codec.seal(Packet(ghost.id, [MemberUpdate(record=ghost, accuser=ghost.id)]))
+        payload = codec.sign(Packet(ghost.id, [MemberUpdate(record=ghost, accuser=ghost.id)]))
 
         _send(node, payload)
         await _until(lambda: _reading(node, "packets.unknown_sender") == 1)
@@ -319,7 +319,7 @@ async def test_replayed_packets_cause_few_connections(
         monkeypatch.setattr("cache.cluster.membership.service.EXCHANGE_TIMEOUT", 3600.0)
 
         for number in range(100):
-            payload = codec.seal(Packet(f"ghost#{number % sender_count}", []))
+            payload = codec.sign(Packet(f"ghost#{number % sender_count}", []))
             membership.receive_packet(Address(f"127.0.0.1:{number + 1}"), payload)
 
         assert expected == len(dialled)
@@ -333,7 +333,7 @@ async def test_packet_of_a_member_is_taken_in_once() -> None:
             await _until(lambda: len(first.members()) == 2)
             ghost = _record("ghost#0123456789abcdef", "127.0.0.1:9")
             packet = Packet(second.id, [MemberUpdate(record=ghost, accuser=second.id)])
-            payload = second._part.services.membership._codec.seal(packet)
+            payload = second._part.services.membership._codec.sign(packet)
 
             _send(first, payload)
             await _until(lambda: _reading(first, "member.joined") == 2)
@@ -351,7 +351,7 @@ async def test_a_member_ignores_its_own_packets() -> None:
         ghost = _record("ghost#0123456789abcdef", "127.0.0.1:9")
         packet = Packet(node.id, [MemberUpdate(record=ghost, accuser=node.id)])
 
-        _send(node, membership._codec.seal(packet))
+        _send(node, membership._codec.sign(packet))
         _send(node, b"behind it")
         await _until(lambda: _reading(node, "packets.dropped.too_short") == 1)
         membership._driver.flush()
@@ -363,13 +363,13 @@ async def test_recordings_of_past_instances_do_not_displace_the_window_of_a_memb
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise all old packets of that member would count as new."""
-    monkeypatch.setattr("cache.cluster.wire.packets.SENDERS_MAX", 2)
+    monkeypatch.setattr("cache.cluster.membership.packets.SENDERS_MAX", 2)
     async with Node(ClusterConfig.local(secret=OLD)) as first:
         config = ClusterConfig.local(secret=OLD, peers=(first.address,))
         async with Node(config) as second:
             await _until(lambda: len(first.members()) == 2)
-            seal = second._part.services.membership._codec.seal
-            old, *past = (seal(Packet(sender, [])) for sender in (second.id, "a#1", "b#1"))
+            sign = second._part.services.membership._codec.sign
+            old, *past = (sign(Packet(sender, [])) for sender in (second.id, "a#1", "b#1"))
 
             for payload in (old, *past, old):
                 first._part.services.membership.receive_packet(Address("127.0.0.1:9"), payload)

@@ -26,10 +26,11 @@ from cache.cluster import (
     Node,
     Siblings,
 )
-from cache.cluster.admission import approvals, requests
-from cache.cluster.admission.gate import AdmissionGate
-from cache.cluster.admission.requests import AdmissionList, JoinRequest
-from cache.cluster.consistent.state.commands import VALUE_BYTES_MAX
+from cache.cluster.hosting import approvals
+from cache.cluster.hosting.admission import AdmissionGate
+from cache.cluster.membership import join_requests as requests
+from cache.cluster.membership.join_requests import AdmissionList, JoinRequest
+from cache.consistent.state.commands import VALUE_BYTES_MAX
 from cache.errors import CacheError, ConfigError, JoinRefusedError, NoQuorumError
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.members import MemberHandle

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from cache.cluster import ConsistentConfig, LimitsConfig, Node
-from cache.cluster.consistent.consistent import Consistent
-from cache.cluster.consistent.session import KEEP_ALIVES
+from cache.consistent.consistent import Consistent
+from cache.consistent.session import KEEP_ALIVES
 from cache.errors import (
     CacheError,
     ConfigError,

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cache.cluster import LimitsConfig, Node
-from cache.cluster.consistent.caller import FRAME_BYTES_MIN
+from cache.consistent.caller import FRAME_BYTES_MIN
 from cache.errors import ConfigError
 from cache.testing import TestCluster, cluster_test
 

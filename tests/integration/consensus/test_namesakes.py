@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from cache.cluster import ConsistentConfig
+from cache.cluster.net.rpc import Peer
 from cache.cluster.raft.directory import REQUEST_TIMEOUT_MIN, replica_store
 from cache.cluster.raft.founding import group_names
 from cache.cluster.raft.messages import Heartbeat, RaftEnvelope, encode
-from cache.cluster.transport.rpc import Peer
 from cache.errors import CacheError, StorageMismatchError
 from cache.testing import TestCluster, run_cluster
 from tests.support.counting import Counter, add_many, consensus_test, leader_of, voters_of

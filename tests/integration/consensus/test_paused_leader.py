@@ -6,9 +6,9 @@ import asyncio
 from functools import partial
 
 from cache.cluster import Node
-from cache.cluster.consistent.state.commands import LogRead, Records, decode_response, encode
-from cache.cluster.raft.calls import Outcome
+from cache.cluster.raft.calls import CallOutcome
 from cache.cluster.raft.messages import GroupReply, QueryGroup
+from cache.consistent.state.commands import LogRead, LogRecords, decode_response, encode
 from cache.testing import MemberHandle, TestCluster
 from tests.support.counting import consensus_test
 from tests.support.shared_log import append, log_of, observer, others, read
@@ -26,10 +26,10 @@ async def ask(member: MemberHandle, node: Node, uuid: str, *, lease: bool) -> in
     question = QueryGroup("main", bytes.fromhex(uuid), data, 0.0, lease, SOON)
     answer = await node._part.services.context.rpc.call(member.address, question, timeout=2 * SOON)
     assert isinstance(answer, GroupReply)
-    if answer.outcome != Outcome.DONE:
+    if answer.outcome != CallOutcome.DONE:
         return None
     said = decode_response(answer.data)
-    assert isinstance(said, Records)
+    assert isinstance(said, LogRecords)
     return len(said.values)
 
 

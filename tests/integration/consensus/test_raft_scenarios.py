@@ -9,9 +9,9 @@ import pytest
 
 from cache.cluster import ConsistentConfig
 from cache.cluster.config import RaftConfig
-from cache.cluster.raft.calls import Outcome
+from cache.cluster.raft.calls import CallOutcome
 from cache.cluster.raft.hosted_group import HostedGroup
-from cache.cluster.raft.messages import CallGroup, GroupReply, Kind, ReplicaId, TimeoutNow
+from cache.cluster.raft.messages import CallGroup, EntryKind, GroupReply, ReplicaId, TimeoutNow
 from cache.errors import IndeterminateError
 from cache.testing import TestCluster
 from cache.testing.running import run_cluster
@@ -141,7 +141,7 @@ async def test_a_replica_that_does_not_lead_names_the_leader(cluster: TestCluste
     leader = await cluster.wait_for_consensus()
     leads = await cluster.member(leader).raft()
     uuid = bytes.fromhex(leads.uuid)
-    command = CallGroup("main", uuid, Kind.COMMAND, b"x", 0, 0, 0, remaining=1.0)
+    command = CallGroup("main", uuid, EntryKind.COMMAND, b"x", 0, 0, 0, remaining=1.0)
     for index in others(cluster, leader):
         member = cluster.member(index)
         group = await hosted(member)
@@ -150,7 +150,7 @@ async def test_a_replica_that_does_not_lead_names_the_leader(cluster: TestCluste
             return await group.call(command)
 
         answer = await member.run(call)
-        assert (Outcome.NOT_LEADER, leads.replica) == (answer.outcome, answer.leader)
+        assert (CallOutcome.NOT_LEADER, leads.replica) == (answer.outcome, answer.leader)
     assert leads.last_index == (await cluster.member(leader).raft()).last_index
 
     for index in others(cluster, leader):

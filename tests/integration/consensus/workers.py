@@ -6,8 +6,8 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.client.backend import ClientBackend
-from cache.cluster.relay.link import MemberLink
+from cache.cluster.client.remote_backend import ClientBackend
+from cache.cluster.hosting.member_link import MemberLink
 from cache.testing.sim.world import SimProcess, World
 
 T = TypeVar("T")

@@ -21,10 +21,10 @@ import pytest
 from cache import open as open_cache
 from cache.api import Cache
 from cache.cluster import ClusterClient, ClusterConfig, NearCache, Node
-from cache.cluster.environment import Environment
 from cache.cluster.membership import service as membership
-from cache.cluster.system import system_environment
-from cache.cluster.urls import cache_of
+from cache.cluster.net.environment import Environment
+from cache.cluster.net.system import system_environment
+from cache.openings.cluster_urls import cache_of
 from cache.runtime.clock import SystemClock
 from cache.store.folder import Place
 from cache.store.store import Store
@@ -32,7 +32,7 @@ from cache.sync import SyncCache
 from tests.integration.contract.blocking import NOT_FOR_THREADS, Awaited
 from tests.support.clocks import ManualClock
 from tests.support.redis_servers import RedisServer, RedisServers, cluster_url
-from tests.unit.cluster.transport.support import eventually
+from tests.unit.cluster.net.support import eventually
 
 
 @dataclass(frozen=True)

@@ -19,8 +19,8 @@ from cache.cluster import (
     PeersFunction,
     StaticPeers,
 )
-from cache.cluster.discovery.dns import Lookup
 from cache.cluster.ids import Address, format_address
+from cache.cluster.membership.discovery.dns import Lookup
 from cache.testing import TestCluster, cluster_test, run_cluster
 from cache.testing.running import WorldName
 from tests.integration.discovery.test_discovery import Board

@@ -10,6 +10,7 @@ from typing import Final
 import pytest
 
 from cache.cluster import ClusterConfig, Node
+from cache.cluster.membership.packets import Drop
 from cache.cluster.monitoring.readings import (
     BY_FUNCTION,
     BY_MAP,
@@ -19,7 +20,6 @@ from cache.cluster.monitoring.readings import (
     GAUGES,
     describe,
 )
-from cache.cluster.wire.packets import Drop
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 PAGE: Final = ROOT / "docs" / "monitoring.md"

@@ -36,7 +36,7 @@ def test_every_test_that_any_page_names_exists() -> None:
 
 
 def test_every_test_that_a_guarantee_card_names_exists() -> None:
-    """The cards in docstrings: "Tested by: tests/unit/cluster/consistent (test_lock, test_map)."."""
+    """The cards in docstrings: "Tested by: tests/unit/consistent (test_lock, test_map)."."""
     cards = [
         card
         for path in (ROOT / "cache").rglob("*.py")

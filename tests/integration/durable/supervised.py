@@ -74,16 +74,6 @@ def _slow(app: App) -> dict[str, object]:
         note("yields")
         await asyncio.Event().wait()
 
-    @limited
-    async def blocks_the_loop(how: str) -> None:
-        note("blocks_the_loop")
-        while how == "spins":
-            pass
-        await asyncio.create_task(stand())
-
-    async def stand() -> None:
-        threading.Event().wait()
-
     @app.task
     async def first() -> int:
         return note("first")
@@ -126,6 +116,16 @@ def _harmful(app: App) -> dict[str, object]:
                 threading.Event().wait(0.01)
         finally:
             note("ended")
+
+    @app.task(timeout=0.5, retries=1, backoff=0.01)
+    async def blocks_the_loop(how: str) -> None:
+        note("blocks_the_loop")
+        while how == "spins":
+            pass
+        await asyncio.create_task(stand())
+
+    async def stand() -> None:
+        threading.Event().wait()
 
     @app.task
     async def freezes() -> None:

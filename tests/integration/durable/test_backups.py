@@ -10,7 +10,7 @@ from click.testing import CliRunner
 import cache
 from cache import ConfigError
 from cache.cli.commands import cli
-from cache.cluster.consistent.host_replica import HostReplica
+from cache.consistent.host_replica import HostReplica
 from cache.durable import App, UnknownRunError
 
 

@@ -147,7 +147,7 @@ async def test_a_failed_flush_is_not_acknowledged_and_nothing_follows_it(url, mo
     app, echo = load(url)
     await app.start(worker=False)
     with monkeypatch.context() as patch:
-        patch.setattr("cache.durable.databases.host.database.sync_data", fail)
+        patch.setattr("cache.database.host.database.sync_data", fail)
         with pytest.raises(StorageError, match="Input/output error"):
             await echo.submit("a")
 
@@ -161,7 +161,7 @@ def test_each_acknowledged_submit_follows_a_flush(url, monkeypatch, is_blocking)
     """The first submit of a key may have been killed between its commit and its flush."""
     (app, echo), flushes = load(url), []
     with SyncApp(app, worker=False) as jobs:
-        monkeypatch.setattr("cache.durable.databases.host.database.sync_data", flushes.append)
+        monkeypatch.setattr("cache.database.host.database.sync_data", flushes.append)
         keyed = echo.options(key="k")
         for count in (1, 2):
             jobs.submit(keyed, "a") if is_blocking else jobs.call(keyed.submit, "a")
@@ -169,7 +169,7 @@ def test_each_acknowledged_submit_follows_a_flush(url, monkeypatch, is_blocking)
 
 
 INSIDE = """
-from cache.durable.data.tables import Tables
+from cache.database.jobs.tables import Tables
 jobs = SyncApp(app, worker=False)
 jobs.submit(echo.options(key="before"), "a")
 Tables.finish = lambda _: (print(flush=True), time.sleep(600))

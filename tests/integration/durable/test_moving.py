@@ -16,9 +16,9 @@ import pytest
 
 from cache import ConfigError
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
+from cache.database.host.database import HostDatabase
+from cache.database.jobs import moving
 from cache.durable import App, AppConfig, Entity, MovedError, Workers, signal, token
-from cache.durable.data import moving
-from cache.durable.databases.host.database import HostDatabase
 from cache.runtime.clock import SystemClock
 from tests.integration.releases.states import reaches
 from tests.support.postgres_server import MISSING, PROGRAMS, postgres_server
@@ -265,9 +265,11 @@ async def test_tokens_rise_although_the_clock_of_the_target_is_behind(
 async def test_a_backlog_moves_in_order_and_in_small_pages(
     host: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sizes, apply = [], moving.Put.apply
+    sizes, apply = [], moving.PutPage.apply
     monkeypatch.setattr(
-        moving.Put, "apply", lambda put, tables: sizes.append(len(put.rows)) or apply(put, tables)
+        moving.PutPage,
+        "apply",
+        lambda put, tables: sizes.append(len(put.rows)) or apply(put, tables),
     )
     async with submitter(host("a")) as shop:
         await asyncio.gather(*(shop.step.submit(str(number)) for number in range(600)))

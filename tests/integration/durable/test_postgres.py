@@ -20,13 +20,13 @@ import sqlalchemy
 from psycopg.rows import dict_row
 from sqlalchemy.orm import Session
 
-from cache.cluster.transport.inherited import let_go
+from cache.cluster.net.inherited import let_go
+from cache.database.jobs.operation import Operation
+from cache.database.jobs.queries import ReadNames
+from cache.database.jobs.requests import Submit
+from cache.database.postgres.connection import PostgresConnection
 from cache.durable import App, AppConfig, KeyConflictError, SyncApp, UnknownRunError, UsageError
-from cache.durable.data.operation import Operation
-from cache.durable.data.queries import ReadNames
-from cache.durable.data.requests import Submit
-from cache.durable.databases.postgres.connection import Connection
-from cache.durable.databases.postgres.location import InPostgres
+from cache.durable.locations.postgres import InPostgres
 from cache.errors import (
     CodecError,
     ConfigError,
@@ -315,7 +315,9 @@ def test_a_silent_address_does_not_hide_the_next_one(postgres):
         ]
         with (
             mock.patch.object(socket, "getaddrinfo", return_value=found),
-            closing(Connection(postgres.url.replace("127.0.0.1", "db.test"), 600)) as connection,
+            closing(
+                PostgresConnection(postgres.url.replace("127.0.0.1", "db.test"), 600)
+            ) as connection,
         ):
             assert [(1,)] == connection.run("SELECT 1")
 
@@ -333,7 +335,7 @@ def test_a_silent_address_does_not_hide_the_next_one(postgres):
 )
 def test_a_harmful_default_of_the_server_does_not_apply(postgres, setting, default, used):
     with closing(
-        Connection(f"{postgres.url}?options=-c%20{setting}%3D{default}", 60)
+        PostgresConnection(f"{postgres.url}?options=-c%20{setting}%3D{default}", 60)
     ) as connection:
         assert [(used,)] == connection.run(f"SHOW {setting}")
 

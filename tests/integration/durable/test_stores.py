@@ -13,6 +13,8 @@ import pytest
 
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config import ConsistentConfig
+from cache.database.jobs.history import LEAST
+from cache.database.jobs.rows import Retention
 from cache.durable import (
     Entity,
     KeyConflictError,
@@ -24,9 +26,7 @@ from cache.durable import (
     signal,
     sleep,
 )
-from cache.durable.board import Board
-from cache.durable.data.history import LEAST
-from cache.durable.data.rows import Kept
+from cache.ports.http.work.board import Board
 from tests.integration.durable.places import Place, open_place, until
 
 pytestmark = pytest.mark.slow
@@ -202,7 +202,7 @@ async def test_the_dashboard_reads_and_retries(shop):
     await shop.rated.options(delay="1d").submit()
     await shop.where.options(on=Workers(tags=["none"])).submit()
     await shop.app.schedules.add("yearly", "@yearly", shop.pid)
-    board = Board(shop.app._session)
+    board = Board(shop.app._session.running)
 
     work, [cause] = await board.read("work", {}), await board.read("failed", {})
 
@@ -228,7 +228,7 @@ async def test_work_outlasts_its_workers_and_history_ends(place, monkeypatch):
 
     await (await caller.note.submit("brief")).result()
     await second.app.close()
-    monkeypatch.setitem(LEAST, Kept.FINISHED, 0.0)
+    monkeypatch.setitem(LEAST, Retention.FINISHED, 0.0)
     await place.start(history_bytes_max=1)
 
     async def has_only_the_keyed_run():

@@ -13,8 +13,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from cache.database.jobs.queries import ReadRuns
 from cache.durable import TaskFailedError
-from cache.durable.data.queries import ReadRuns
 from tests.integration.durable.supervised import declare
 from tests.integration.host.workers import until
 from tests.support.ports import free_port

@@ -97,7 +97,7 @@ def test_its_maps_load_no_member(url):
 import sys, cache, cache.cluster
 cache.open({url!r}).node.map("prices").stats()
 cache.cluster.Node(cache.open({url!r}).config).topic_counts()
-assert not {{"cache.cluster.parts.member", "cache.cluster.consistent", "aiohttp"}} & set(sys.modules)
+assert not {{"cache.cluster.hosting.member_part", "cache.consistent", "aiohttp"}} & set(sys.modules)
 """
     subprocess.run([sys.executable, "-c", script], check=True)
 

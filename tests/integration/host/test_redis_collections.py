@@ -11,10 +11,11 @@ import pytest
 import redis
 
 import cache
-from cache.backends.host import Host
+from cache.cluster.hosting.host import Host
+from cache.daemon.redis_port import open_port
 from cache.errors import IndeterminateError
 from cache.features.redis.operations import RunCommands
-from cache.ports.redis.of_host import open_port
+from cache.openings.nodes import node_of_host
 from cache.urls import cluster_config
 from tests.integration.host.test_redis_port import client, port, served, shop
 from tests.integration.host.workers import until
@@ -26,7 +27,7 @@ __all__ = ["client", "port", "served", "shop"]  # Fixtures.
 @pytest.fixture
 async def raw(served):
     """A client of a port in this process, which therefore sees the test's patches."""
-    host = Host(cluster_config(served), has_ports=True)
+    host = Host(cluster_config(served), node_of_host, has_ports=True)
     opened = await open_port(host)
     async with RawClient(opened.address) as connected:
         yield connected

@@ -15,7 +15,7 @@ PATIENCE = 60
 if sys.platform == "linux" and Path("/proc/self").exists():
     _context = multiprocessing.get_context("forkserver")
     _context.set_forkserver_preload(
-        ["pytest", "cache.sync", "cache.backends.host", "cache.cluster"]
+        ["pytest", "cache.sync", "cache.cluster.hosting.host", "cache.cluster"]
     )
 else:
     _context = multiprocessing.get_context("spawn")

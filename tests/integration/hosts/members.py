@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cache.cluster import Node
 from cache.cluster.hosting.files import MemberFiles
-from cache.cluster.hosting.post import Post
+from cache.daemon.duties import MemberProcess
 from cache.runtime.background import LoopThread
 from cache.store.folder import Place
 from tests.integration.host.workers import until
@@ -58,7 +58,7 @@ def with_member(config):
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(coroutine, thread.loop()))
 
     async def start_both():
-        running.append([post := Post(config), None])
+        running.append([post := MemberProcess(config), None])
         try:
             member = running[0][1] = await in_thread(post.make_node())
             await in_thread(member.start())

@@ -18,8 +18,8 @@ from cache.cli.commands import cli
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.raft import RaftConfig
+from cache.database.jobs.queries import ReadNames
 from cache.durable import App
-from cache.durable.data.queries import ReadNames
 from tests.integration.durable.shop import Shop
 from tests.support.ports import free_port
 from tests.support.waiting import eventually

@@ -17,7 +17,7 @@ import pytest
 import cache
 from cache import SyncCache
 from cache.cluster import MapPolicy, Node, StoreConfig, siblings_config
-from cache.cluster.hosting.process import TERM_PATIENCE
+from cache.daemon.process import TERM_PATIENCE
 from cache.errors import ConfigError, JoinRefusedError, NoQuorumError
 from cache.runtime.system.machine import network_namespace
 from cache.testing import RecordingStore

@@ -19,10 +19,10 @@ import pytest
 import cache
 from cache.cli.dashboard_server import metrics
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
-from cache.cluster.credentials import user_token
+from cache.cluster.hosting.ports import Ports
 from cache.cluster.monitoring.member_status import Monitoring
+from cache.cluster.net.credentials import user_token
 from cache.durable import App, TaskFailedError, Tick, progress, signal
-from cache.durable.board import Board
 from cache.durable.visits import VisitedWork
 from cache.errors import (
     ConfigError,
@@ -31,7 +31,7 @@ from cache.errors import (
     UnavailableError,
 )
 from cache.ports.http.dashboard import Dashboard
-from cache.ports.member import Ports
+from cache.ports.http.work.board import Board
 from cache.testing import TestCluster, cluster_test
 from tests.support.browser import Page, browser, needs_chromium
 from tests.support.http_client import fetch

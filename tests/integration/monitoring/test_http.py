@@ -18,9 +18,9 @@ import pytest
 
 import cache
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.credentials import user_token
 from cache.cluster.ids import Address, parse_address
 from cache.cluster.membership.service import MembershipService
+from cache.cluster.net.credentials import user_token
 from cache.cluster.replication.feed import BackupFeed
 from cache.errors import ConfigError, NoQuorumError
 from cache.ports.http.dashboard import VIEWS
@@ -348,7 +348,7 @@ async def test_a_browser_neither_stores_nor_guesses_the_type_of_private_data() -
 FORKING = """
 import asyncio, os, socket
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.credentials import user_token
+from cache.cluster.net.credentials import user_token
 from cache.cluster.ids import Address, parse_address
 
 async def main():

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from cache.cluster import ClusterConfig, MapStore, Node, StoreConfig
-from cache.cluster.credentials import user_token
+from cache.cluster.net.credentials import user_token
 from cache.durable import App
 from tests.integration.docs.documented import ROOT
 from tests.integration.durable.conftest import postgres  # noqa: F401  # a fixture

@@ -17,8 +17,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 import cache
 from cache.cluster import ClusterClient, ClusterConfig, Node, telemetry
-from cache.cluster.transport.messages import Traced
-from cache.cluster.wire.messages import encode_message
+from cache.cluster.net.greetings import Traced
+from cache.cluster.net.messages import encode_message
 from cache.errors import CacheError, ConfigError, WrongTypeError
 from tests.integration.hosts.members import end_members
 from tests.support.ports import host_address

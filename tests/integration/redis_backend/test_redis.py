@@ -47,7 +47,7 @@ from tests.support.redis_servers import (
     cluster_url,
     join,
 )
-from tests.unit.cluster.transport.support import eventually
+from tests.unit.cluster.net.support import eventually
 
 pytestmark = [
     pytest.mark.sockets,

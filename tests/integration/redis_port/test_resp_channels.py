@@ -10,7 +10,7 @@ import redis.asyncio
 
 from cache.cluster.ids import parse_address
 from cache.testing import TestCluster, cluster_test
-from tests.unit.cluster.transport.support import eventually
+from tests.unit.cluster.net.support import eventually
 
 PROTOCOLS = (2, 3)
 

@@ -24,7 +24,7 @@ from cache.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from cache.features.redis.replies import CommandError, ErrorReply
+from cache.features.redis.replies import ErrorReply, ReplyError
 from cache.ports.redis.dispatch import Doubt, failure
 from cache.testing import TestCluster, cluster_test
 from tests.support.resp_client import RawClient, encode
@@ -250,7 +250,7 @@ async def test_without_the_member_quorum_nothing_is_done_and_clients_are_told(
 @pytest.mark.parametrize(
     ("error", "text"),
     [
-        (CommandError("ERR syntax error"), "ERR syntax error"),
+        (ReplyError("ERR syntax error"), "ERR syntax error"),
         (NoQuorumError("x"), "CLUSTERDOWN not applied: x"),
         (ClosedError("x"), "CLUSTERDOWN not applied: x"),
         (NotOwnerError("x"), "TRYAGAIN not applied: x"),

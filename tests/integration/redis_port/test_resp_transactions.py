@@ -13,8 +13,8 @@ from cache.backends.redis.info import parse_info
 from cache.cluster import LimitsConfig, NearCache, StoreConfig
 from cache.errors import CacheError
 from cache.features.redis.operations import RunCommands
-from cache.features.redis.replies import CommandError, ErrorReply, encode
-from cache.ports.redis.client import Client
+from cache.features.redis.replies import ErrorReply, ReplyError, encode
+from cache.ports.redis.client import RedisClient
 from cache.ports.redis.commands.transactions import KEYS_MAX
 from cache.ports.redis.dispatch import Doubt, execute, failure
 from cache.ports.redis.server import RespServer
@@ -31,7 +31,7 @@ class Session:
 
     def __init__(self, cluster: TestCluster, index: int) -> None:
         self._cluster, self._index = cluster, index
-        self._client: Client | None = None
+        self._client: RedisClient | None = None
 
     async def ask(self, lines: str) -> Any:  # Any: a reply
         """Send commands that semicolons separate; return the last reply."""
@@ -42,12 +42,12 @@ class Session:
             node = node_of(self._cluster, self._index)
             shared = node._part.services.ports.resp_state()
             RespServer(shared)  # It registers the processors.
-            self._client = Client(shared, 1, "test", lambda data: None)
+            self._client = RedisClient(shared, 1, "test", lambda data: None)
         for line in lines.split(";"):
             try:
                 reply = execute(self._client, line.encode().split())
                 reply = await reply if asyncio.iscoroutine(reply) else reply
-            except (CommandError, CacheError) as error:
+            except (ReplyError, CacheError) as error:
                 reply = failure(error)
         if isinstance(reply, Doubt):
             return reply

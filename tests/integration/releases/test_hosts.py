@@ -11,7 +11,7 @@ import pytest
 from redis import ResponseError
 
 import cache
-from cache.upgrades import gather
+from cache.cluster.replication import gather
 from cache.urls import cluster_config
 from tests.integration.hosts.members import with_member
 from tests.integration.releases.application import REDIS_PORT, SECRET, Table, redis_client, stores

@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 from cache import ConfigError
+from cache.database.host.database import HostDatabase
+from cache.database.jobs.holding import LoadRun
+from cache.database.jobs.queries import ReadRuns
+from cache.database.jobs.requests import Once, SendSignal, receipt_of
+from cache.database.jobs.rows import StepKind
+from cache.database.memory import InMemory
 from cache.durable import App, AppConfig, KeyConflictError, RunCancelledError
-from cache.durable.data.holding import Load
-from cache.durable.data.queries import ReadRuns
-from cache.durable.data.requests import Once, Send, receipt_of
-from cache.durable.data.rows import StepKind
-from cache.durable.databases.host.database import HostDatabase
-from cache.durable.databases.memory import InMemory
 from cache.errors import CorruptStorageError
 from cache.runtime.system.locks import lock_file
 from cache.upgrades.jobs import convert, journal
@@ -175,7 +175,7 @@ async def test_a_write_behind_the_end_of_the_journal_does_not_count(
     unpack("039c8336/journal", tmp_path)
     journal.end(folder)
 
-    late = journal.Entry(writes=[(shard_of("done"), 2**62, {b"rdone": None})])
+    late = journal.JournalEntry(writes=[(shard_of("done"), 2**62, {b"rdone": None})])
     with (folder / "2.log").open("r+b") as log:
         log.write(journal._frame(log.read()[: journal.MARK_BYTES], msgspec.msgpack.encode(late)))
 
@@ -198,9 +198,9 @@ async def test_an_abandoned_step_cancels_its_run_and_a_sent_signal_is_not_sent_a
 
     await convert.take_over(database, [records], 1)
 
-    again = Once(receipt_of("parent", "sent"), 0.0, Send("parent", "go", b"", 1000))
+    again = Once(receipt_of("parent", "sent"), 0.0, SendSignal("parent", "go", b"", 1000))
     assert [True] == await database.apply([again], 1)
-    found, history = await database.apply([ReadRuns(["parent", "child"]), Load(1)], 1)
+    found, history = await database.apply([ReadRuns(["parent", "child"]), LoadRun(1)], 1)
     assert {"parent": "waiting", "child": "cancelled"} == {one.id: one.state for one in found.runs}
     assert ("", []) == (history.steps["1"].run, history.mail)
 

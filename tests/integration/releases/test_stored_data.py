@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -124,10 +127,18 @@ async def test_several_hosts_have_the_entries_of_their_dumps(tmp_path: Path) -> 
     urls = host_urls(tmp_path, [free_port() for _ in range(3)])
     hosts = [cache.open(url, secret=SECRET) for url in urls]
 
+    with pytest.raises(cache.ConfigError, match="cache import-dumps"):
+        await cache.open(urls[0], secret=SECRET).open()
+    (moved := tmp_path / "moved").mkdir()
+    for path in dumps_below(tmp_path):
+        path.rename(moved / path.name)
     try:
         await asyncio.gather(*(host.__aenter__() for host in hosts))
+        command = [sys.executable, "-m", "cache", "import-dumps", moved, "--hosts=all"]
+        command += ["--at", hosts[0].node.address, "--lifetime", str(CENTURY)]
+        variables = os.environ | {"CACHE_SECRET": SECRET}
+        await asyncio.to_thread(subprocess.run, command, env=variables, check=True)
         await check_entries(hosts[1])
-        assert [] == dumps_below(tmp_path)
     finally:
         await asyncio.gather(*(host.close() for host in hosts))
 

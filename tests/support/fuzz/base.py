@@ -10,7 +10,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import PacketHandler, ProtocolFactory
+from cache.cluster.net.transport import PacketHandler, ProtocolFactory
 from tests.support.fuzz.mutate import Mutation
 
 

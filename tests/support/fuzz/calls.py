@@ -11,12 +11,11 @@ import msgspec
 from msgspec.structs import replace
 
 from cache.cluster import ClusterConfig, Node
-from cache.cluster.calls.messages import Ran, Read, Run, WatchMarks
-from cache.cluster.calls.operations import CallerOperation
-from cache.cluster.transport.callbacks import Postponed
-from cache.cluster.transport.rpc import Peer
-from cache.cluster.wire.messages import Failure, encode_message
-from cache.cluster.wire.registry import decode_reply, decode_request
+from cache.cluster.net.callbacks import Postponed
+from cache.cluster.net.messages import WireError, decode_reply, decode_request, encode_message
+from cache.cluster.net.rpc import Peer
+from cache.cluster.replication.call_messages import Ran, Read, RunOperations, WatchMarks
+from cache.cluster.replication.operations import CallerOperation
 from cache.errors import CacheError
 from cache.features.entries.operations import Get, Put
 from cache.store.addresses import locate_in_cluster, partition_of
@@ -59,7 +58,7 @@ class _MemberTarget(Target):
     def run(self, caller, *bodies):
         number = next(self._numbers) * 2
         attempts = [(number + index, 0.0, body) for index, body in enumerate(bodies)]
-        reply = self.serve(Run(caller, number, attempts))
+        reply = self.serve(RunOperations(caller, number, attempts))
         return reply.outcomes if isinstance(reply, Ran) else None
 
     def probe(self, data):
@@ -88,7 +87,7 @@ class OperationTarget(_MemberTarget):
     def feed(self, data: bytes) -> str:
         (outcome,) = self.run(1, data) or [None]
         self.probe(data)
-        return f"{data[1:10]!r} {outcome.kind if isinstance(outcome, Failure) else type(outcome)}"
+        return f"{data[1:10]!r} {outcome.kind if isinstance(outcome, WireError) else type(outcome)}"
 
 
 class RequestTarget(_MemberTarget):
@@ -98,14 +97,21 @@ class RequestTarget(_MemberTarget):
 
     def seeds(self, rng: Random) -> list[bytes]:
         put = msgspec.msgpack.encode(Put(locate_in_cluster("m", b"sk"), b"\0v", 1.5, ("tag",)))
-        made = [Read("m", PARTITIONS, [0, 3], ["k", (b"i7",)]), Run(1, 1, [(1, 0.5, put)] * 2)]
-        made += [seeds.example(kind, rng) for kind in (Read, Run, WatchMarks) * 5]
+        made = [
+            Read("m", PARTITIONS, [0, 3], ["k", (b"i7",)]),
+            RunOperations(1, 1, [(1, 0.5, put)] * 2),
+        ]
+        made += [seeds.example(kind, rng) for kind in (Read, RunOperations, WatchMarks) * 5]
         return list(map(encode_message, made))
 
     def feed(self, data: bytes) -> str:
         try:
             request = decode_request(data)
-            reply = self.serve(request) if isinstance(request, (Read, Run, WatchMarks)) else None
+            reply = (
+                self.serve(request)
+                if isinstance(request, (Read, RunOperations, WatchMarks))
+                else None
+            )
         except CacheError as error:
             reply = error
         self.probe(data)

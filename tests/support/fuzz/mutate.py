@@ -1,4 +1,4 @@
-"""Mutations: of bytes, of MessagePack trees, of packets with a valid seal, and of runs of frames."""
+"""Mutations: of bytes, of MessagePack trees, of packets with a valid sign, and of runs of frames."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cache.cluster.wire import frames
-from cache.cluster.wire.packets import (
+from cache.cluster.membership.packets import (
     HEADER_BYTES,
     MAC_BYTES,
     NUMBER_FIRST,
@@ -20,6 +19,7 @@ from cache.cluster.wire.packets import (
     Packet,
     PacketCodec,
 )
+from cache.cluster.net import frames
 
 Mutation = Callable[[bytes, bytes, Random], bytes]
 """Makes a new input from an input, another input and a random generator."""
@@ -166,14 +166,14 @@ def _places(tree: Any) -> list[tuple[Any, Any]]:  # Any: (container, key or inde
 
 
 class PacketMutation:
-    """Mutates the bytes of a packet, its header, or its body, which it then reseals.
+    """Mutates the bytes of a packet, its header, or its body, which it then resigns.
 
-    Most resealed packets get a fresh number, so that replay protection does not hide the code behind it.
+    Most resigned packets get a fresh number, so that replay protection does not hide the code behind it.
     """
 
     def __init__(self, cluster_name: str, secret: str | None) -> None:
         empty = Packet(sender="", parts=[])
-        self._header = PacketCodec(cluster_name=cluster_name, secret=None).seal(empty)[
+        self._header = PacketCodec(cluster_name=cluster_name, secret=None).sign(empty)[
             :HEADER_BYTES
         ]
         self._key = packet_key(secret)
@@ -184,7 +184,7 @@ class PacketMutation:
         """Return a mutation of `data`."""
         start, choice = self._start, rng.random()
         if choice < 0.7:
-            return self._seal(mutate_body(data[start:], other[start:], rng), rng)
+            return self._sign(mutate_body(data[start:], other[start:], rng), rng)
         if choice < 0.77:  # A new version, cluster or magic over a good body.
             return mutate_bytes(data[:start], other[:start], rng) + data[start:]
         if choice < 0.8:
@@ -193,7 +193,7 @@ class PacketMutation:
             return data + b"\x00" * (PACKET_BYTES_MAX - len(data) + rng.choice((-1, 0, 1, 2)))
         return mutate_bytes(data, other, rng)
 
-    def _seal(self, body: bytes, rng: Random) -> bytes:
+    def _sign(self, body: bytes, rng: Random) -> bytes:
         if rng.random() < 0.9:
             body = self._renumber(body)
         mac = b"" if self._key is None else packet_mac(self._header, body, self._key)

@@ -13,11 +13,11 @@ from cache.cluster.config import ClusterConfig, LimitsConfig
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.messages import MemberRecord
 from cache.cluster.membership.outputs import Exchanged
+from cache.cluster.membership.packets import HEADER_BYTES, MAC_BYTES, Drop
 from cache.cluster.membership.service import MembershipService
-from cache.cluster.transport import sockets
-from cache.cluster.transport.names import Resolver
-from cache.cluster.transport.rpc import RpcEndpoint
-from cache.cluster.wire.packets import HEADER_BYTES, MAC_BYTES, Drop
+from cache.cluster.net import sockets
+from cache.cluster.net.names import Resolver
+from cache.cluster.net.rpc import RpcEndpoint
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
 from tests.support.fuzz import seeds

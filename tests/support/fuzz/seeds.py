@@ -16,13 +16,13 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 
 from cache.cluster.membership.messages import MemberRecord
-from cache.cluster.transport.handshake import Handshake, Side, derive_key, new_hello
-from cache.cluster.transport.messages import Hello
-from cache.cluster.wire import frames
-from cache.cluster.wire.frames import encode_frame
-from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
-from cache.cluster.wire.registry import Greeting, OneWayMessage, Reply, Request
+from cache.cluster.membership.packets import MemberUpdate, Packet, PacketCodec, Part
+from cache.cluster.net import frames
+from cache.cluster.net.frames import encode_frame
+from cache.cluster.net.greetings import Greeting, Hello
+from cache.cluster.net.handshake import Handshake, StreamSide, derive_key, new_hello
 from cache.store.addresses import At, locate_in_cluster
+from tests.support import messages as known
 
 CLUSTER: Final = "fuzzed"
 SECRET: Final = "a secret of the fuzzed cluster"
@@ -38,9 +38,9 @@ TEXTS: Final = ("m", "", LOCAL_ID, *IDS, *ADDRESSES, "status")
 BYTES: Final = (b"", b"key", b"\x81\xa3key\x01", b"\x00" * 16)
 FLOATS: Final = (-1.0, 0.0, 1.5, 60.0)
 
-REQUESTS: Final[tuple[type, ...]] = get_args(Request)
-REPLIES: Final[tuple[type, ...]] = get_args(Reply)
-NOTICES: Final[tuple[type, ...]] = get_args(OneWayMessage)
+REQUESTS: Final[tuple[type, ...]] = get_args(known.REQUESTS)
+REPLIES: Final[tuple[type, ...]] = get_args(known.REPLIES)
+NOTICES: Final[tuple[type, ...]] = get_args(known.ONE_WAY)
 GREETINGS: Final[tuple[type, ...]] = get_args(Greeting)
 PARTS: Final[tuple[type, ...]] = get_args(Part)
 
@@ -118,7 +118,7 @@ def a_record(number: int, **changes: Any) -> MemberRecord:  # Any: fields of the
 
 
 def packets(secret: str | None, rng: Random) -> list[bytes]:
-    """Return sealed packets: each part alone, then mixtures."""
+    """Return signed packets: each part alone, then mixtures."""
     codec = PacketCodec(cluster_name=CLUSTER, secret=secret)
     known = [_update(number, state) for number in range(len(IDS)) for state in range(4)]
     made = [[example(kind, rng)] for kind in PARTS for _ in range(4)]
@@ -126,7 +126,7 @@ def packets(secret: str | None, rng: Random) -> list[bytes]:
     made += [rng.sample(known, 3) for _ in range(8)]
     made += [[example(rng.choice(PARTS), rng) for _ in range(3)] for _ in range(8)]
     sender = rng.choice(IDS)
-    return [codec.seal(Packet(sender=sender, parts=parts)) for parts in made]
+    return [codec.sign(Packet(sender=sender, parts=parts)) for parts in made]
 
 
 def _update(number: int, state: int) -> Part:
@@ -169,14 +169,14 @@ def a_hello(member: str = IDS[0], nonce: bytes = NONCE) -> Hello:
     )
 
 
-def sessions(role: Side, rng: Random, *, secret: str | None) -> list[bytes]:
+def sessions(role: StreamSide, rng: Random, *, secret: str | None) -> list[bytes]:
     """Return whole streams as one side sends them: greetings, then requests or replies.
 
     With a secret, the target must accept none of them, because the proofs come from a session with other
     nonces (a replay) or use the wrong secret.
     """
-    traffic = requests(rng) if role is Side.INITIATOR else replies(rng)
-    other = Side.ACCEPTOR if role is Side.INITIATOR else Side.INITIATOR
+    traffic = requests(rng) if role is StreamSide.INITIATOR else replies(rng)
+    other = StreamSide.ACCEPTOR if role is StreamSide.INITIATOR else StreamSide.INITIATOR
     starts: list[bytes] = []
     for used in (secret, None if secret is None else OTHER_SECRET):
         for member in (IDS[0], ""):

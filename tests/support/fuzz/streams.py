@@ -7,27 +7,27 @@ from collections.abc import Awaitable, Callable
 from itertools import accumulate
 from random import Random
 
-from cache.cluster.calls.messages import Read
 from cache.cluster.config import KIB, LimitsConfig
 from cache.cluster.ids import Address
-from cache.cluster.raft.messages import RaftEnvelope
-from cache.cluster.transport.backlog import Backlog
-from cache.cluster.transport.connection import Connection, ConnectionContext
-from cache.cluster.transport.handshake import Handshake, HandshakeState, Side, derive_key
-from cache.cluster.transport.inbound import InboundConnection, Peer
-from cache.cluster.transport.link import Link
-from cache.cluster.transport.seals import Opener, Sealer
-from cache.cluster.wire import frames
-from cache.cluster.wire.frames import FrameParser, encode_frame
-from cache.cluster.wire.messages import Done
-from cache.cluster.wire.registry import (
-    Internal,
+from cache.cluster.net import frames
+from cache.cluster.net.backlog import Backlog
+from cache.cluster.net.connection import Connection, ConnectionContext
+from cache.cluster.net.frames import FrameParser, encode_frame
+from cache.cluster.net.greetings import decode_greeting
+from cache.cluster.net.handshake import Handshake, HandshakeState, StreamSide, derive_key
+from cache.cluster.net.inbound import InboundConnection, Peer
+from cache.cluster.net.link import Link
+from cache.cluster.net.messages import (
+    Done,
+    InternalRequest,
     Reply,
-    decode_greeting,
     decode_one_way,
     decode_reply,
     decode_request,
 )
+from cache.cluster.net.signing import Signer, Verifier
+from cache.cluster.raft.messages import RaftEnvelope
+from cache.cluster.replication.call_messages import Read
 from cache.errors import CacheError, RemoteProtocolError, UnavailableError
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
@@ -54,7 +54,7 @@ class FrameTarget(Target):
     mutation = staticmethod(mutate_frames)
 
     def seeds(self, rng: Random) -> list[bytes]:
-        greetings = seeds.sessions(Side.INITIATOR, rng, secret=None)
+        greetings = seeds.sessions(StreamSide.INITIATOR, rng, secret=None)
         return seeds.requests(rng) + seeds.replies(rng) + greetings
 
     def feed(self, data: bytes) -> str:
@@ -93,25 +93,25 @@ class FrameTarget(Target):
 
 
 class SealTarget(Target):
-    """The records of an authenticated stream: any cut opens only bytes that were sealed, in order."""
+    """The records of an authenticated stream: any cut opens only bytes that were signed, in order."""
 
-    name = "seals"
+    name = "signs"
     mutation = staticmethod(mutate_bytes)
     KEY = b"k" * 32
     PAYLOADS = tuple(bytes([size % 256]) * size for size in (1, 127, 128, 129, 300))
 
     def seeds(self, rng: Random) -> list[bytes]:
-        sealer = Sealer(self.KEY)
-        return list(accumulate(sealer.seal(payload) + payload for payload in self.PAYLOADS))
+        signer = Signer(self.KEY)
+        return list(accumulate(signer.sign(payload) + payload for payload in self.PAYLOADS))
 
     def feed(self, data: bytes) -> str:
-        opener, opened, outcome = Opener(self.KEY), b"", "opened"
+        opener, opened, outcome = Verifier(self.KEY), b"", "opened"
         try:
             for piece in cuts(data):
                 opened += opener.open(piece)
         except RemoteProtocolError as error:
             outcome = str(error)[:11]
-        expect(opened in accumulate(self.PAYLOADS, initial=b""), "opened what was not sealed")
+        expect(opened in accumulate(self.PAYLOADS, initial=b""), "opened what was not signed")
         return f"{outcome} {len(opened)}"
 
 
@@ -123,7 +123,7 @@ class StreamTarget(Target):
     """
 
     mutation = staticmethod(mutate_frames)
-    peer_role: Side
+    peer_role: StreamSide
 
     def __init__(self, *, secret: str | None, established: bool) -> None:
         stage = "after" if established else "before"
@@ -132,18 +132,18 @@ class StreamTarget(Target):
         self._secret = secret
         self._key = derive_key(secret)
         self._established = established
-        self._sealer: Sealer | None = None
+        self._signer: Signer | None = None
         self._metrics = Metrics()
         self._context = ConnectionContext(LIMITS, PushedClock(), Scope("fuzz"), self._metrics)
 
     def seeds(self, rng: Random) -> list[bytes]:
         if not self._established:
             return seeds.sessions(self.peer_role, rng, secret=self._secret)
-        traffic = seeds.requests if self.peer_role is Side.INITIATOR else seeds.replies
+        traffic = seeds.requests if self.peer_role is StreamSide.INITIATOR else seeds.replies
         return traffic(rng)
 
     def greet(self, connection: Connection, stream: Stream) -> None:
-        """Complete the handshake as the other side; what `deliver` sends is sealed from then on."""
+        """Complete the handshake as the other side; what `deliver` sends is signed from then on."""
         peer = Handshake(self.peer_role, seeds.a_hello(nonce=b"p" * 16), self._key)
         said = peer.start()
         while connection._handshake.state is not HandshakeState.DONE or said:
@@ -154,7 +154,7 @@ class StreamTarget(Target):
             stream.written.clear()
             said = [answer for _, _, body in heard for answer in peer.receive(body)]
         keys = peer.stream_keys()
-        self._sealer = None if keys is None else Sealer(keys[0])
+        self._signer = None if keys is None else Signer(keys[0])
 
     def deliver(self, connection: Connection, stream: Stream, data: bytes) -> str:
         """Deliver `data` in pieces, check the connection's invariants, and return the outcome."""
@@ -164,8 +164,8 @@ class StreamTarget(Target):
             if not stream.reading:
                 stream.drain()
             if not stream.closing:
-                sealer = self._sealer if piece else None
-                connection.data_received(piece if sealer is None else sealer.seal(piece) + piece)
+                signer = self._signer if piece else None
+                connection.data_received(piece if signer is None else signer.sign(piece) + piece)
         connection.flush()
         stream.drain()
         connection.flush()
@@ -187,7 +187,7 @@ class StreamTarget(Target):
 class InboundTarget(StreamTarget):
     """The serving end of a connection."""
 
-    peer_role = Side.INITIATOR
+    peer_role = StreamSide.INITIATOR
 
     def __init__(self, *, secret: str | None, established: bool) -> None:
         super().__init__(secret=secret, established=established)
@@ -204,7 +204,7 @@ class InboundTarget(StreamTarget):
             raise UnavailableError(f"refused {request!r}"[:200])
         if self._handled % 3 == 1:
             return Done()
-        self._late_calls += not isinstance(request, Internal)
+        self._late_calls += not isinstance(request, InternalRequest)
         self._late.append(asyncio.get_running_loop().create_future())
         return self._late[-1]
 
@@ -215,7 +215,7 @@ class InboundTarget(StreamTarget):
             raise UnavailableError(f"not taken: {notice!r}"[:200])
 
     def feed(self, data: bytes) -> str:
-        handshake = Handshake(Side.ACCEPTOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
+        handshake = Handshake(StreamSide.ACCEPTOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[InboundConnection] = []
         connection = InboundConnection(
             self._context,
@@ -249,10 +249,10 @@ class InboundTarget(StreamTarget):
 class LinkTarget(StreamTarget):
     """The calling end of a connection, with pending calls."""
 
-    peer_role = Side.ACCEPTOR
+    peer_role = StreamSide.ACCEPTOR
 
     def feed(self, data: bytes) -> str:
-        handshake = Handshake(Side.INITIATOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
+        handshake = Handshake(StreamSide.INITIATOR, seeds.a_hello(seeds.LOCAL_ID), self._key)
         ended: list[Link] = []
         address = Address(seeds.ADDRESSES[0])
         link = Link(self._context, handshake, address, ended.append)

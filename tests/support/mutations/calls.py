@@ -11,7 +11,7 @@ from tests.support.mutations.faults import (
 )
 
 SILENT_OWNER: Final = "tests/integration/cluster/test_silent_owner.py"
-TUNNELS: Final = "tests/unit/cluster/transport/test_tunnel.py"
+TUNNELS: Final = "tests/unit/cluster/net/test_tunnel.py"
 DETOURS: Final = "tests/integration/cluster/test_detours.py"
 
 CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
@@ -19,7 +19,7 @@ CALL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "calls: a member that is known to be dead is called again",
         "RpcEndpoint.send",
         condition("dead", "self._closed"),
-        "tests/unit/cluster/transport/test_rpc.py::test_calls_to_a_dead_member_fail_at_once",
+        "tests/unit/cluster/net/test_rpc.py::test_calls_to_a_dead_member_fail_at_once",
     ),
     Mutation(
         "calls: a consistent call waits for the former leader",

@@ -56,9 +56,9 @@ MUTATIONS: Final = (
     ),
     Mutation(
         "accept packets without their authentication code",
-        "PacketCodec._is_sealed",
+        "PacketCodec._is_signed",
         returns("True", "compare_digest"),
-        "tests/unit/cluster/wire/test_packets.py::test_other_secret_is_dropped",
+        "tests/unit/cluster/net/wire/test_packets.py::test_other_secret_is_dropped",
     ),
     Mutation(
         "checker: accept any answer",
@@ -70,12 +70,12 @@ MUTATIONS: Final = (
         "store: acknowledge what a loss of power takes back",
         "SqliteStorage._connect",
         in_string("PRAGMA synchronous = FULL", "PRAGMA synchronous = NORMAL"),
-        "tests/unit/cluster/storage/test_sqlite.py::test_every_commit_is_synced",
+        "tests/unit/cluster/raft/storage/test_sqlite.py::test_every_commit_is_synced",
     ),
     Mutation(
         "store: take damage for the end of the log",
         "SqliteStorage._compare_with_mark",
         condition("count", "marked", at=(1, 2)),
-        "tests/unit/cluster/storage/test_sqlite.py::test_damage_to_the_write_ahead_log_is_found",
+        "tests/unit/cluster/raft/storage/test_sqlite.py::test_damage_to_the_write_ahead_log_is_found",
     ),
 )

@@ -14,7 +14,7 @@ from tests.support.mutations.faults import (
     skip,
 )
 
-TESTS: Final = "tests/unit/cluster/consistent"
+TESTS: Final = "tests/unit/consistent"
 
 
 def _of(name: str, target: str, fault: Fault | tuple[Fault, ...], killer: str) -> Mutation:
@@ -73,7 +73,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "shared log: leave a removed folder as it is",
         "HostReplica.look_after",
-        skip("seal"),
+        skip("retire"),
         "test_host_group.py::test_a_removed_folder_is_restored[False]",
     ),
     _of(
@@ -91,7 +91,7 @@ CONSISTENT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "shared log: wait for a stopped writer",
         "HostReplica._note_blocked",
-        skip("seal"),
+        skip("retire"),
         "test_host_group.py::test_a_stopped_writer_is_named_and_then_left_behind",
     ),
 )

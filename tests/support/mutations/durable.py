@@ -15,7 +15,7 @@ FAULTS: Final = "tests/integration/durable/test_faults.py"
 DURABLE_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "durable: no token check",
-        "Held.run",
+        "HolderOperation.run",
         drop("token"),
         f"{TAKEOVER}::test_a_longer_silence_moves_the_run_and_its_worker_records_nothing",
     ),

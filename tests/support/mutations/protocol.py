@@ -156,7 +156,7 @@ PROTOCOL_MUTATIONS: Final[tuple[Mutation, ...]] = (
         "quorum:_without_quorum",
         assign("keeps", "True"),
     ),
-    _of("a-reply-is-lost", "a repeated write runs again", "Server._apply", never("knows")),
+    _of("a-reply-is-lost", "a repeated write runs again", "CallServer._apply", never("knows")),
     _of(
         "a-backup-takes-over-a-retry", "a backup keeps no replies", "Backup._note", skip("remember")
     ),
@@ -174,7 +174,7 @@ PROTOCOL_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "protocol: a sweep does not count in healing",
-        "Server._apply",
+        "CallServer._apply",
         never("sweeps"),
         f"{HISTORIES}::test_an_invalidation_counts_against_what_the_other_side_has_loaded",
     ),

@@ -50,7 +50,7 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "late-append",
         "truncate what a late message does not have",
-        "Log.merge",
+        "RaftLog.merge",
         condition("term_at", "entry.index > self.commit"),
     ),
     _of(
@@ -62,7 +62,7 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "vote-for-a-shorter-log",
         "vote for a log that is behind",
-        "Log.is_up_to_date",
+        "RaftLog.is_up_to_date",
         returns("last_term >= self.last_term"),
     ),
     _of(
@@ -117,7 +117,7 @@ RAFT_MUTATIONS: Final[tuple[Mutation, ...]] = (
     _of(
         "repeated-chunk-answers",
         "answer every answer to a chunk",
-        "Progress.chunk_arrived",
+        "FollowerProgress.chunk_arrived",
         condition("offset", "offset <= len(self.snapshot.data)"),
     ),
     Mutation(

@@ -11,7 +11,7 @@ from tests.support.mutations.faults import (
     skip,
 )
 
-SEAL_TESTS: Final = "tests/unit/cluster/transport/test_seals.py"
+SEAL_TESTS: Final = "tests/unit/cluster/net/test_signing.py"
 RESP_TESTS: Final = "tests/integration/redis_port/test_resp_limits.py"
 
 STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
@@ -23,7 +23,7 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     ),
     Mutation(
         "strangers: a record verifies whatever its tag",
-        "Opener.open",
+        "Verifier.open",
         condition("compare_digest", "not tag"),
         f"{SEAL_TESTS}::test_anything_else_breaks_the_protocol",
     ),
@@ -36,7 +36,7 @@ STRANGER_MUTATIONS: Final[tuple[Mutation, ...]] = (
     Mutation(
         "strangers: commands of a refused transaction are executed",
         "dispatch:_queue",
-        skip("transaction Transaction"),
+        skip("transaction ClientTransaction"),
         f"{RESP_TESTS}::test_commands_of_a_refused_transaction_are_not_executed",
     ),
     Mutation(

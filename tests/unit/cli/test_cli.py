@@ -89,7 +89,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> type[FakeClient]:
         calls: list[tuple[str, str, dict[str, Any]]] = []  # noqa: RUF012
         results: dict[str, Any] = {}  # noqa: RUF012
 
-    monkeypatch.setattr("cache.cli.connections.Connections", Fake)
+    monkeypatch.setattr("cache.cli.connections.MemberConnections", Fake)
     for name in ("CACHE_AT", "CACHE_SECRET"):
         monkeypatch.delenv(name, raising=False)
     return Fake
@@ -209,7 +209,7 @@ def test_help_loads_nothing_heavy() -> None:
     ("command", "unused"),
     [
         ("members --at 127.0.0.1:{port}", "cache.api"),
-        ("--app shop --directory {folder} members", "cache.cluster.transport.rpc"),
+        ("--app shop --directory {folder} members", "cache.cluster.net.rpc"),
         ("runs list --app {url}", "cache.backends.maps"),
     ],
 )
@@ -231,7 +231,7 @@ async def test_a_short_command_loads_no_member(command: str, unused: str, tmp_pa
         )
 
     assert done.returncode == 0, done.stderr
-    assert not {unused, "cache.cluster.parts.member", "aiohttp"} & set(done.stderr.split())
+    assert not {unused, "cache.cluster.hosting.member_part", "aiohttp"} & set(done.stderr.split())
 
 
 # -- exit codes ----------------------------------------------------------------------------------

@@ -18,9 +18,9 @@ from cache.cluster.config import (
     LimitsConfig,
     TlsConfig,
 )
-from cache.cluster.discovery.etcd import EtcdPeers
-from cache.cluster.discovery.file import PeersFile
 from cache.cluster.ids import Address
+from cache.cluster.membership.discovery.etcd import EtcdPeers
+from cache.cluster.membership.discovery.file import PeersFile
 from cache.errors import ConfigError
 
 PRESETS: list[Callable[..., ClusterConfig]] = [

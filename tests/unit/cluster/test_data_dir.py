@@ -15,11 +15,11 @@ import msgspec
 import pytest
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.data_dir import NAME, _write_once, kept_name
 from cache.cluster.node import Node
-from cache.cluster.storage import Identity, Put, SqliteStorage, records
-from cache.cluster.storage.base import FORMAT
-from cache.cluster.storage.sqlite import DATABASE
+from cache.cluster.raft.storage import Identity, PutValue, SqliteStorage, records
+from cache.cluster.raft.storage.base import FORMAT
+from cache.cluster.raft.storage.data_dir import NAME, _write_once, kept_name
+from cache.cluster.raft.storage.sqlite import DATABASE
 from cache.errors import (
     CorruptStorageError,
     StorageError,
@@ -30,7 +30,7 @@ IDENTITY: Final = Identity("cluster", "node1")
 
 HOLDER: Final = """
 import asyncio, sys
-from cache.cluster.storage import Identity, SqliteStorage
+from cache.cluster.raft.storage import Identity, SqliteStorage
 
 async def main():
     await SqliteStorage(sys.argv[1], Identity("cluster", "node1")).open()
@@ -136,7 +136,7 @@ def test_a_node_has_the_name_of_its_folder(tmp_path: Path) -> None:
 def test_without_a_folder_nothing_of_it_is_imported() -> None:
     program = (
         "import sys; from cache.cluster import ClusterConfig, Node; "
-        "Node(ClusterConfig.local()); print(*({'cache.cluster.storage'} & {*sys.modules}))"
+        "Node(ClusterConfig.local()); print(*({'cache.cluster.raft.storage'} & {*sys.modules}))"
     )
 
     shown = subprocess.run(
@@ -154,7 +154,7 @@ async def test_a_folder_keeps_what_was_committed(tmp_path: Path) -> None:
     assert not folder.exists()
 
     await first.open()
-    await first.commit(Put("n", b"k", b"v"))
+    await first.commit(PutValue("n", b"k", b"v"))
     await first.close()
     second = SqliteStorage(str(folder), IDENTITY)
     await second.open()
@@ -193,10 +193,10 @@ async def test_the_folder_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     own = SqliteStorage(str(tmp_path), IDENTITY)
     await own.open()
     newer = msgspec.msgpack.encode((FORMAT + 1, "whatever"))
-    record = records.seal(records.IDENTITY_POSITION, newer)
+    record = records.pack(records.IDENTITY_POSITION, newer)
     await own.close()
     with sqlite3.connect(tmp_path / DATABASE) as connection:
-        connection.execute("UPDATE records SET sealed = ? WHERE position = x'69'", (record.sealed,))
+        connection.execute("UPDATE records SET sealed = ? WHERE position = x'69'", (record.packed,))
     connection.close()
 
     with pytest.raises(StorageMismatchError, match=r"has format 2.*update it"):

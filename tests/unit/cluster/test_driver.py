@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cache.cluster.driver import Driver
+from cache.cluster.net.driver import Driver
 
 TURNS = 6
 """Turns of the loop that suffice for everything that is due."""

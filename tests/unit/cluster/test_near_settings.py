@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cache.cluster.calls.near_settings import NearCache
+from cache.cluster.client.near_settings import NearCache
 from cache.errors import ConfigError
 
 

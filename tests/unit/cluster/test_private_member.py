@@ -15,9 +15,9 @@ import pytest
 from cache.api import Cache
 from cache.cluster import ClusterConfig, Node
 from cache.cluster.ids import format_address
-from cache.cluster.system import system_environment
-from cache.cluster.urls import cache_of
+from cache.cluster.net.system import system_environment
 from cache.errors import CacheError, ClosedError, ConfigError, WrongLoopError
+from cache.openings.cluster_urls import cache_of
 
 
 def make(**overrides: Any) -> Cache[Any]:  # Any: fields, and values of every type

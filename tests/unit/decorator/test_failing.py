@@ -16,7 +16,7 @@ from cache.errors import (
     OperationTimeoutError,
     UnavailableError,
 )
-from cache.features.entries.operations import Forget
+from cache.features.entries.operations import DropEntry
 from cache.features.loads.operations import BeginOwnLoad, EndLoad
 from cache.testing.sim import run_simulation
 from cache.values.keys import TAGS_MAX
@@ -153,7 +153,7 @@ def test_the_wait_for_a_silent_cache_is_bounded() -> None:
 
 async def test_invalidate_does_not_hide_a_failure(host: World) -> None:
     """The old value may still be there: the caller has to know."""
-    host.backend.errors[Forget] = UNAVAILABLE
+    host.backend.errors[DropEntry] = UNAVAILABLE
 
     with pytest.raises(UnavailableError):
         await reading(host).invalidate()

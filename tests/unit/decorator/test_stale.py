@@ -15,7 +15,7 @@ from cache import open as open_cache
 from cache.api import CacheEntry
 from cache.decorator import policy
 from cache.decorator.options import check_options
-from cache.decorator.policy import Freshness, Policy
+from cache.decorator.policy import Freshness, FreshnessPolicy
 from cache.errors import ConfigError
 from cache.features.loads.operations import BeginOwnLoad
 from cache.testing.sim import run_simulation
@@ -211,7 +211,7 @@ async def test_background_reloads_are_bounded(here: World, monkeypatch: pytest.M
 async def test_pauses_are_bounded(here: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The oldest is forgotten."""
     monkeypatch.setattr(policy, "PAUSES_MAX", 3)
-    kept = Policy(check_options({"clock": here.clock}), "f")
+    kept = FreshnessPolicy(check_options({"clock": here.clock}), "f")
 
     for key in range(5):
         kept.reload_failed(key, LookupError())
@@ -409,7 +409,7 @@ async def test_an_early_reload_is_in_the_background_and_replaces(here: World) ->
 def test_early_reloads_are_as_likely_as_xfetch_says() -> None:
     """With s seconds left, a load of d and beta b: exp(-s / (d b)). Source: the paper, section 3."""
     settings = check_options({"ttl": 60, "stale": 5, "early": 2.0, "rng": Random(7)})
-    early = Policy(settings, "f")
+    early = FreshnessPolicy(settings, "f")
     early.load_seconds = 0.5
 
     for left in (0.5, 1.0, 3.0):
@@ -421,7 +421,7 @@ def test_early_reloads_are_as_likely_as_xfetch_says() -> None:
 
 def test_nothing_is_early_before_a_load_was_measured() -> None:
     """This process has not called the function: it does not know how long that takes."""
-    early = Policy(check_options({"ttl": 60, "early": 100.0, "rng": Random(7)}), "f")
+    early = FreshnessPolicy(check_options({"ttl": 60, "early": 100.0, "rng": Random(7)}), "f")
 
     assert all(early.judge(CacheEntry("v", 0.001)) is Freshness.FRESH for _ in range(100))
 

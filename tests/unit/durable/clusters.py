@@ -3,9 +3,9 @@
 import asyncio
 
 from cache.cluster import ClusterConfig, Node
-from cache.durable.data.queries import ReadNames
-from cache.durable.databases.raft.database import RaftDatabase
-from cache.durable.databases.raft.location import OnCluster
+from cache.database.jobs.queries import ReadNames
+from cache.database.raft.database import RaftDatabase
+from cache.durable.locations.cluster import OnCluster
 from cache.errors import CacheError
 from cache.testing.sim.world import World
 from tests.integration.consensus.workers import SimHosts

@@ -4,8 +4,8 @@ from contextlib import closing
 
 import apsw
 
-from cache.durable.databases.base import Database, Location
-from cache.durable.databases.sqlite import create_tables, transact
+from cache.database.base import Database, Location
+from cache.database.sqlite import create_tables, transact
 from cache.errors import IndeterminateError, StorageFullError, UnavailableError
 from cache.testing.sim.world import World
 from tests.unit.durable.worlds import wait

@@ -5,10 +5,11 @@ import asyncio
 import pytest
 
 from cache.cluster.monitoring.shared_read import SharedRead
-from cache.durable import App, AppConfig, Tick, Workers, first, gather, signal, sleep, summaries
-from cache.durable.board import AGE_MAX, Board
-from cache.durable.problems import OVERDUE
+from cache.durable import App, AppConfig, Tick, Workers, first, gather, signal, sleep
 from cache.errors import ConfigError, NoQuorumError
+from cache.ports.http.work import summaries
+from cache.ports.http.work.board import AGE_MAX, Board
+from cache.ports.http.work.problems import OVERDUE
 from tests.unit.durable.worlds import deploy, simulate, wait
 
 
@@ -18,7 +19,7 @@ def app():
 
 
 async def read(app, name, **query):
-    return await Board(app._session).read(name, query)
+    return await Board(app._session.running).read(name, query)
 
 
 async def titles(app):
@@ -74,7 +75,7 @@ def test_all_failed_runs_are_counted_and_retried_beyond_those_shown(app, monkeyp
 
     async def scenario():
         await fail()
-        board = Board(app._session)
+        board = Board(app._session.running)
         work, causes = await board.read("work", {}), await board.read("failed", {})
         assert (84, 50) == (work["failed"], len(causes))
         errors.clear()
@@ -99,7 +100,7 @@ def test_one_kind_of_error_from_one_line_is_one_cause_with_one_retry(app):
     async def scenario():
         await fail()
         await two_lines.submit(True), await two_lines.submit(False), await wait(1)
-        board = Board(app._session)
+        board = Board(app._session.running)
         causes = await board.read("failed", {})
         assert [4, 1, 1, 1] == [one["count"] for one in causes]
         assert [f"OSError: {one}" for one in mails[:0:-1]] == [
@@ -185,7 +186,7 @@ def test_a_schedule_keeps_the_time_of_a_run_that_was_removed():
 
 
 def test_waiting_runs_are_grouped_by_the_reason_that_their_timeline_gives(app, monkeypatch):
-    monkeypatch.setattr("cache.durable.data.overview.SAMPLE", 3)
+    monkeypatch.setattr("cache.database.jobs.overview.SAMPLE", 3)
     placed = app.task(lambda: None, name="placed", on=Workers(tags=["gpu"]))
     later = app.task(lambda: None, name="later")
 
@@ -364,7 +365,7 @@ def test_a_signal_of_the_wrong_type_is_refused_and_the_run_goes_on_waiting(app, 
         return await signal("approved", bool)
 
     async def scenario():
-        run, board = await order.submit(), Board(app._session)
+        run, board = await order.submit(), Board(app._session.running)
         await wait(1)
         body = {"run": run.id, "signal": "approved"}
         assert "bool" == (await read(app, "run", id=run.id))["steps"][0]["expects"]
@@ -390,7 +391,7 @@ def test_a_wrong_signal_that_no_worker_has_checked_wins_no_race(app):
         await wait(1)
         await app._worker.close()
         body = {"run": run.id, "signal": "approved", "value": "yes"}
-        assert "is stored" in await Board(app._session).change("send", body)
+        assert "is stored" in await Board(app._session.running).change("send", body)
 
         await deploy(app, new)
 
@@ -408,7 +409,7 @@ def test_arguments_and_results_are_shown_only_on_request(app):
     async def scenario():
         await (await greet.options(key="a").submit("private")).result()
         answers = [await read(app, name, id="a") for name in ("run", "runs", "work", "tasks")]
-        shown = await Board(app._session, shows_values=True).read("run", {"id": "a"})
+        shown = await Board(app._session.running, shows_values=True).read("run", {"id": "a"})
 
         assert "private" not in str(answers).lower()
         assert {"name": "'private'", "→": "'PRIVATE'"} == shown["values"]
@@ -449,12 +450,12 @@ def test_a_database_that_stalls_once_does_not_freeze_the_page(app, monkeypatch):
         return await summaries.summarize(*arguments)
 
     async def scenario():
-        board = Board(app._session)
+        board = Board(app._session.running)
         first = await board.read("work", {})
         await wait(AGE_MAX + 1)
         assert first["now"] < (await board.read("work", {}))["now"]
 
-    monkeypatch.setattr("cache.durable.board.summarize", summarize)
+    monkeypatch.setattr("cache.ports.http.work.board.summarize", summarize)
     simulate(app, scenario)
 
 

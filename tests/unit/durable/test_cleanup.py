@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cache.database.jobs.requests import CancelRun
 from cache.durable import (
     App,
     AppConfig,
@@ -19,7 +20,6 @@ from cache.durable import (
     signal,
     sleep,
 )
-from cache.durable.data.requests import Cancel
 from cache.errors import StorageFullError
 from tests.unit.durable.worlds import (
     busy_thread,
@@ -516,7 +516,7 @@ def test_a_body_that_outruns_its_cancellation_still_cleans_up(ending):
         except asyncio.CancelledError:
             await do("refund")
             raise
-        await app._session.client.database.apply([Cancel("o")], 1.0)  # As another process would.
+        await app._session.client.database.apply([CancelRun("o")], 1.0)  # As another process would.
         if ending == "restart":
             await restart()
 

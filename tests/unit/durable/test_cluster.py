@@ -11,9 +11,9 @@ from cache.cluster import LimitsConfig
 from cache.cluster.config.consistent import ConsistentConfig
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.files import File
+from cache.database.jobs.requests import CancelRun
+from cache.database.raft import messages
 from cache.durable import App, AppConfig, Entity, call_id, signal, token
-from cache.durable.data.requests import Cancel
-from cache.durable.databases.raft import messages
 from cache.errors import IndeterminateError, NoQuorumError, OverloadedError, RemoteProtocolError
 from tests.support.simulations.work import run_seed
 from tests.unit.durable.clusters import simulate_cluster
@@ -377,11 +377,11 @@ async def test_a_leader_without_a_quorum_neither_acknowledges_nor_keeps_a_write(
     await leader.run(leader.code.hold.options(key="k").submit(b""))
     database = await leader.database()
 
-    await leader.run(database.apply([Cancel("other")], 5))
+    await leader.run(database.apply([CancelRun("other")], 5))
     cluster.isolate(leader)
 
     with pytest.raises((IndeterminateError, NoQuorumError)):
-        await leader.run(database.apply([Cancel("k")], 5))
+        await leader.run(database.apply([CancelRun("k")], 5))
     cluster.world.network.heal()
     await leader.run((run := leader.code.hold.run("k")).send("go"))
     assert 0 == await leader.run(run.result())
@@ -392,11 +392,11 @@ async def test_a_delayed_batch_takes_no_effect_after_a_later_one(cluster, events
     one, *_ = await cluster.start_all()
     run = await one.run(one.code.hold.options(key="k").submit(b""))
     database = await one.database()
-    await one.run(database.apply([Cancel("other")], 5))
-    piece = messages.Upload(1, 0, messages.encode_batch([Cancel("k")]))
-    delayed = messages.encode(messages.Apply(piece, database.seed, database._ticket, None))
+    await one.run(database.apply([CancelRun("other")], 5))
+    piece = messages.Upload(1, 0, messages.encode_batch([CancelRun("k")]))
+    delayed = messages.encode(messages.ApplyBatch(piece, database.seed, database._ticket, None))
 
-    await one.run(database.apply([Cancel("other")], 5))
+    await one.run(database.apply([CancelRun("other")], 5))
     await one.run(database._call(delayed, 5))
 
     await one.run(run.send("go"))
@@ -407,8 +407,8 @@ async def test_a_delayed_batch_takes_no_effect_after_a_later_one(cluster, events
 async def test_malformed_requests_are_refused(cluster, events):
     one, *_ = await cluster.start_all()
     database = await one.database()
-    batches = [b"\xc1", messages.encode([("Nothing", [])]), messages.encode([("Cancel", [1])])]
-    requests = [messages.Apply(messages.Upload(1, 0, one), 1, None, None) for one in batches]
+    batches = [b"\xc1", messages.encode([("Nothing", [])]), messages.encode([("CancelRun", [1])])]
+    requests = [messages.ApplyBatch(messages.Upload(1, 0, one), 1, None, None) for one in batches]
 
     for data in (b"", *map(messages.encode, requests)):
         with pytest.raises(RemoteProtocolError):

@@ -10,8 +10,8 @@ from typing import Any, TypedDict
 import pydantic
 import pytest
 
+from cache.database.jobs.values import ArgumentCodec
 from cache.durable import App, Entity, KeyConflictError, signal
-from cache.durable.values import Codec
 from cache.errors import CodecError, UnavailableError
 from cache.values import value_types
 from cache.values.codec import without_shape
@@ -43,12 +43,16 @@ class Cart:
 
 @pytest.mark.parametrize("total", [True, False])
 def test_a_renamed_key_of_a_typed_dict_holds_its_run(total: bool) -> None:
-    old, new = (Codec(TypedDict("Row", {name: str}, total=total)) for name in ("nick", "display"))
+    old, new = (
+        ArgumentCodec(TypedDict("Row", {name: str}, total=total)) for name in ("nick", "display")
+    )
     exact, sloppy = {"nick": "ada"}, {"nick": 1, "other": 2}
 
     assert [exact, sloppy] == [old.decode(old.encode(one, "it", 100)) for one in (exact, sloppy)]
     ordered = OrderedDict(exact)  # A step of an earlier release is known by these bytes.
-    assert Codec().encode(ordered, "it", 100) == without_shape(old.encode(ordered, "it", 100))
+    assert ArgumentCodec().encode(ordered, "it", 100) == without_shape(
+        old.encode(ordered, "it", 100)
+    )
     with pytest.raises(CodecError, match="the type Row"):
         new.decode(old.encode(exact, "it", 100))
 

@@ -11,6 +11,7 @@ from typing import Any, NotRequired, TypedDict
 import pydantic
 import pytest
 
+from cache.database.jobs.values import ArgumentCodec
 from cache.durable import (
     App,
     AppConfig,
@@ -21,7 +22,6 @@ from cache.durable import (
     restart,
     task,
 )
-from cache.durable.values import Codec
 from cache.errors import CodecError, ConfigError, ConnectionLostError
 from cache.values.shapes import UnknownFields
 from tests.unit.durable.worlds import (
@@ -332,8 +332,8 @@ def test_older_code_keeps_new_fields_in_the_attributes_that_it_does_not_change()
 
 def test_older_code_keeps_the_new_fields_of_each_instance_that_it_changes_or_moves() -> None:
     old, new, unknown = (
-        Codec(dict[int, list[Change]]),
-        Codec(dict[int, list[SignedChange]]),
+        ArgumentCodec(dict[int, list[Change]]),
+        ArgumentCodec(dict[int, list[SignedChange]]),
         UnknownFields(),
     )
     stored = new.encode({1: [SignedChange(1, "ada"), SignedChange(1, "bob")]}, "changes", 100)
@@ -372,7 +372,7 @@ class SignedLatest(TypedDict):
 def test_older_code_keeps_the_new_fields_in_each_kind_of_container(
     old: Any, new: Any, key: object, holding: Callable[[SignedChange], object]
 ) -> None:
-    older, newer, unknown = Codec(old), Codec(new), UnknownFields()
+    older, newer, unknown = ArgumentCodec(old), ArgumentCodec(new), UnknownFields()
     stored = newer.encode(holding(SignedChange(1, "ada")), "changes", 100)
     value = older.decode(stored, unknown)
 
@@ -395,7 +395,7 @@ def test_older_code_keeps_new_fields_beside_a_value_that_its_annotation_converts
 ) -> None:
     old = make_dataclass("Old", [("value", kind)])
     new = make_dataclass("New", [("author", str, "")], bases=(old,))
-    older, newer, unknown = Codec(old), Codec(new), UnknownFields()
+    older, newer, unknown = ArgumentCodec(old), ArgumentCodec(new), UnknownFields()
     stored = newer.encode(new(first, "ada"), "data", 100)
     data = older.decode(stored, unknown)
 
@@ -413,8 +413,8 @@ def test_a_kept_field_does_not_undo_a_change_through_a_validator() -> None:
         def migrate(cls, data: dict[str, int]) -> dict[str, int]:
             return {"amount": data["by"]} if "by" in data else data
 
-    codec, unknown = Codec(Renamed), UnknownFields()
-    stored = Codec(Change).encode(Change(1), "change", 100)
+    codec, unknown = ArgumentCodec(Renamed), UnknownFields()
+    stored = ArgumentCodec(Change).encode(Change(1), "change", 100)
     value = codec.decode(stored, unknown)
 
     value.amount = 2
@@ -423,10 +423,12 @@ def test_a_kept_field_does_not_undo_a_change_through_a_validator() -> None:
 
 
 def test_a_new_field_is_stored_even_if_it_has_its_default() -> None:
-    codec, unknown = Codec(SignedChange), UnknownFields()
-    value = codec.decode(Codec(Change).encode(Change(1), "change", 100), unknown)
+    codec, unknown = ArgumentCodec(SignedChange), UnknownFields()
+    value = codec.decode(ArgumentCodec(Change).encode(Change(1), "change", 100), unknown)
 
-    assert {"by": 1, "author": ""} == Codec().decode(codec.encode(value, "change", 100, unknown))
+    assert {"by": 1, "author": ""} == ArgumentCodec().decode(
+        codec.encode(value, "change", 100, unknown)
+    )
 
 
 def test_a_default_is_no_field_of_a_dataclass() -> None:

@@ -10,8 +10,8 @@ import pytest
 import cache
 from cache.cluster import ClusterConfig, EtcdPeers, Node
 from cache.durable import App
-from cache.durable.databases.postgres.location import InPostgres
-from cache.durable.databases.raft.location import OnCluster
+from cache.durable.locations.cluster import OnCluster
+from cache.durable.locations.postgres import InPostgres
 from cache.errors import ConfigError
 
 

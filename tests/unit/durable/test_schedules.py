@@ -10,8 +10,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from cache.database.jobs.cron import Schedule
 from cache.durable import App, Tick, now, sleep, token
-from cache.durable.cron import Schedule
 from cache.errors import ConfigError
 from tests.unit.durable.worlds import (
     crash,

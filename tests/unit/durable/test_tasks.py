@@ -19,6 +19,7 @@ from unittest import mock
 import pytest
 from starlette.background import BackgroundTasks
 
+from cache.database.jobs.values import digest_of
 from cache.durable import (
     App,
     AppConfig,
@@ -40,7 +41,6 @@ from cache.durable import (
     token,
 )
 from cache.durable.catalog import backoff
-from cache.durable.values import digest_of
 from cache.errors import (
     ClosedError,
     CodecError,

@@ -16,6 +16,9 @@ from urllib.error import HTTPError
 import pydantic
 import pytest
 
+from cache.database.jobs.rows import StepRecord, Why
+from cache.database.jobs.transitions import steps_to_repeat
+from cache.database.jobs.values import Failure
 from cache.durable import (
     App,
     AppConfig,
@@ -33,10 +36,7 @@ from cache.durable import (
     sleep,
     version,
 )
-from cache.durable.data.rows import StepRecord, Why
-from cache.durable.data.transitions import steps_to_repeat
 from cache.durable.ready import HttpError
-from cache.durable.values import Failure
 from cache.errors import ConfigError
 from tests.unit.durable.worlds import (
     crash,

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TypeVar
 from unittest import mock
 
+from cache.database.jobs.members import RemoveWorker
 from cache.durable import App, TaskFailedError
-from cache.durable.data.members import Remove
 from cache.testing import WorkSimulator
 from cache.testing.sim.loop import SimLoop
 
@@ -45,7 +45,7 @@ def elapsed() -> float:
 async def crash(app: App) -> None:
     """Make the worker of an app in memory lose all but its records."""
     client = app._session.client
-    await client.database.apply([Remove(client.name, app.config.crashes_max)], 1.0)
+    await client.database.apply([RemoveWorker(client.name, app.config.crashes_max)], 1.0)
     app._worker._lose_all()
     await wait(0.0001)
 

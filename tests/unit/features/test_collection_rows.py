@@ -11,7 +11,7 @@ from cache.features.collections.rows import HashRows, ListRows, SetRows, SortedS
 from cache.store.addresses import locate
 from cache.store.header import Header
 from cache.store.rows import Rows
-from cache.store.settings import Settings
+from cache.store.settings import StoreSettings
 from cache.store.shards import in_memory
 
 AT, OTHER, NOW = locate("resp:0", b"sone"), locate("resp:0", b"stwo"), 100.0
@@ -21,7 +21,7 @@ NAMES = [b"", b"\0", b"a", b"a\0", b"b", b"\xff" * 9, *(b"long name %d" % one fo
 @pytest.fixture
 def rows():
     with closing(in_memory()) as connection:
-        yield Rows(connection, 0, Header(), Settings(), 1, lambda _: True)
+        yield Rows(connection, 0, Header(), StoreSettings(), 1, lambda _: True)
 
 
 def item_count(rows):

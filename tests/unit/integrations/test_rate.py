@@ -12,7 +12,7 @@ import pytest
 
 from cache import ConfigError, SyncCache, ValueType
 from cache import open as open_cache
-from cache.features.sliding_window import SLOT_COUNT, Hits, Verdict, slide
+from cache.features.sliding_window import SLOT_COUNT, Hits, HitVerdict, slide
 from cache.integrations.rate import Limiter, SyncLimiter
 from cache.testing import TestCluster, run_cluster
 from tests.support.clocks import ManualClock
@@ -54,7 +54,9 @@ async def test_limiters_share_counts_only_if_name_and_rate_are_equal() -> None:
 
 
 async def test_hits_bypass_the_value_type_of_a_strict_cache_as_in_a_cluster() -> None:
-    limiter = Limiter(open_cache("local://", strict=True, serializer=ValueType(Verdict)), "2/10s")
+    limiter = Limiter(
+        open_cache("local://", strict=True, serializer=ValueType(HitVerdict)), "2/10s"
+    )
 
     assert [True, True, False] == [bool(await limiter.hit("ada")) for _ in range(3)]
 
@@ -65,11 +67,11 @@ async def test_each_hit_leaves_the_window_at_its_own_time() -> None:
     await limiter.hit("ada")
     await clock.advance(6)
 
-    assert Verdict(True, 0, 0, 4) == await limiter.hit("ada")
-    assert Verdict(False, 0, 4, 4) == await limiter.hit("ada")
+    assert HitVerdict(True, 0, 0, 4) == await limiter.hit("ada")
+    assert HitVerdict(False, 0, 4, 4) == await limiter.hit("ada")
     assert math.inf == (await limiter.hit("bob", cost=3)).retry_after
     await clock.advance(4)
-    assert Verdict(True, 0, 0, 6) == await limiter.hit("ada")
+    assert HitVerdict(True, 0, 0, 6) == await limiter.hit("ada")
 
 
 @pytest.mark.parametrize("rate", ["5", "0/s", "-1/s", "5/0s", "5/10", "x/s", "5/month"])
@@ -91,7 +93,7 @@ def test_threads_share_a_limit(kind: str, allowed: int) -> None:
 
 def test_members_share_a_limit_that_survives_a_crash() -> None:
     async def scenario(cluster: TestCluster) -> None:
-        async def hit(index: int, key: int) -> Verdict:
+        async def hit(index: int, key: int) -> HitVerdict:
             return await cluster.member(index).run(
                 lambda node: Limiter(node.map("m"), "2/h").hit(key)
             )

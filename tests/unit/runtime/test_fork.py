@@ -411,7 +411,7 @@ def test_a_fork_waits_while_another_thread_opens_a_cache() -> None:
 
         class Slow:
             def find_spec(self, name, path, target=None):
-                if name == "cache.cluster.urls":
+                if name == "cache.openings.cluster_urls":
                     importing.set()
                     forking.wait()
 
@@ -420,7 +420,7 @@ def test_a_fork_waits_while_another_thread_opens_a_cache() -> None:
         importing.wait()
         time.sleep = lambda seconds, sleep=time.sleep: (forking.set(), sleep(seconds))
         if os.fork() == 0:
-            os._exit(not hasattr(sys.modules.get("cache.cluster.urls"), "from_config"))
+            os._exit(not hasattr(sys.modules.get("cache.openings.cluster_urls"), "from_config"))
         forking.set()
         sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
     """

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from cache.runtime.metrics import Counter, Metrics
+from cache.runtime.metrics import MetricCounter, Metrics
 
 
 def test_counter_starts_at_zero_and_adds() -> None:
     """A counter only rises, by one unless told otherwise."""
-    counter = Counter()
+    counter = MetricCounter()
 
     counter.add()
     counter.add(4)

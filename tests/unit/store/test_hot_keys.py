@@ -4,12 +4,12 @@ from itertools import compress, cycle, islice
 
 import pytest
 
-from cache.store.hot_keys import KEY_BYTES_MAX, KEYS_KEPT, SAMPLE_EVERY, Sample
+from cache.store.hot_keys import KEY_BYTES_MAX, KEYS_KEPT, SAMPLE_EVERY, ReadSample
 from cache.values.codec import encode_key
 
 
 def sampled(keys):
-    sample = Sample()
+    sample = ReadSample()
     for key in compress(keys, sample.turns):
         sample.add("shop", key)
     return sample.take()

@@ -11,7 +11,7 @@ import pytest
 from cache.cluster.raft.status import GroupInfo
 from cache.errors import CacheError, UnavailableError
 from cache.testing import MemberHandle
-from cache.testing.consensus import GroupView
+from cache.testing.consensus import ObservedGroup
 
 VOTERS = ["m0/a", "m1/b", "m2/c"]
 
@@ -84,9 +84,9 @@ class Cluster:
             raise CacheError("\n".join([what, f"{within}", *await describe()]))
 
 
-def view(*said: GroupInfo | None, among: Sequence[int] | None = None) -> GroupView:
+def view(*said: GroupInfo | None, among: Sequence[int] | None = None) -> ObservedGroup:
     """Return the group as members see it that say this."""
-    return GroupView(Cluster(*said), "main", among)
+    return ObservedGroup(Cluster(*said), "main", among)
 
 
 async def test_of_two_that_say_they_lead_the_later_one_does() -> None:
@@ -167,13 +167,13 @@ async def test_equal_states_are_equally_far_and_equal() -> None:
     """Replicas at one index that differ are a failure at once, not something to wait for."""
     said = (LEADER, FOLLOWER, SURPLUS)
 
-    assert [0, 1] == await GroupView(Cluster(*said), "main").wait_for_equal_states(1.0)
+    assert [0, 1] == await ObservedGroup(Cluster(*said), "main").wait_for_equal_states(1.0)
     behind = Cluster(*said, states=((5, 1), (4, 1), (0, 0)))
     differs = Cluster(*said, states=((5, 1), (5, 2), (0, 0)))
     with pytest.raises(CacheError, match="equally many"):
-        await GroupView(behind, "main").wait_for_equal_states(1.0)
+        await ObservedGroup(behind, "main").wait_for_equal_states(1.0)
     with pytest.raises(AssertionError, match="and differ"):
-        await GroupView(differs, "main").wait_for_equal_states(1.0)
+        await ObservedGroup(differs, "main").wait_for_equal_states(1.0)
 
 
 async def test_a_quorum_is_of_the_voters_that_the_latest_member_knows() -> None:

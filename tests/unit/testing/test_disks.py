@@ -14,8 +14,8 @@ from cache.cluster.config import ClusterConfig
 from cache.cluster.raft.messages import GroupId
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
+from cache.cluster.raft.storage import Delete, MemberStorage, PutValue
 from cache.cluster.raft.stored import LATEST, StoredLogs
-from cache.cluster.storage import Delete, Put, Storage
 from cache.errors import CorruptStorageError, StorageError, StorageFullError
 from cache.testing.cluster import TestCluster
 from cache.testing.running import cluster_test, run_cluster
@@ -26,7 +26,7 @@ from cache.testing.worlds.sockets import NodeBackend, SocketsWorld
 GROUP: Final = GroupId("of this test")
 LOG: Final = bootstrap(("m0/log",))
 
-Work = Callable[[Storage], Coroutine[Any, Any, Any]]  # Any: what it returns
+Work = Callable[[MemberStorage], Coroutine[Any, Any, Any]]  # Any: what it returns
 
 
 def simulate(scenario: Callable[[TestCluster], Awaitable[None]], seed: int = 0) -> None:
@@ -43,21 +43,21 @@ async def on(cluster: TestCluster, work: Work, index: int = 0) -> Any:  # Any: a
     return await work(storage)
 
 
-async def put(storage: Storage, value: bytes = b"kept") -> None:
-    await storage.commit(Put("of this test", b"k", value))
+async def put(storage: MemberStorage, value: bytes = b"kept") -> None:
+    await storage.commit(PutValue("of this test", b"k", value))
 
 
-async def get(storage: Storage) -> bytes | None:
+async def get(storage: MemberStorage) -> bytes | None:
     return await storage.get("of this test", b"k")
 
 
-async def begin_log(storage: Storage) -> None:
+async def begin_log(storage: MemberStorage) -> None:
     """Create a log that the member ignores, so that it restarts whatever happens to that log."""
     await StoredLogs(storage).create(GROUP, LOG, uuid=b"u", log_id="log")
     await storage.commit(Delete(*LATEST))
 
 
-async def load_log(storage: Storage) -> Persisted | None:
+async def load_log(storage: MemberStorage) -> Persisted | None:
     found = await StoredLogs(storage).load(GROUP)
     return None if found is None else found.persisted
 
@@ -267,7 +267,7 @@ def test_a_lying_disk_loses_what_was_acknowledged_when_the_power_goes() -> None:
     simulate(scenario)
 
 
-async def _vote(storage: Storage) -> None:
+async def _vote(storage: MemberStorage) -> None:
     logs = StoredLogs(storage)
     await logs.load(GROUP)
     await logs.write(GROUP, Persist(hard_state=HardState(2, "m0/log")))

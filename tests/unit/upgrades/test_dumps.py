@@ -17,18 +17,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
-from cache.runtime.clock import SystemClock
-from cache.upgrades.dumps import (
+from cache.features.imports.items import (
     StoredEntry,
     StoredIndexes,
     StoredLock,
     StoredTopic,
     StoredWrite,
-    last_version,
-    parse_position,
-    read_dumps,
-    records,
 )
+from cache.runtime.clock import SystemClock
+from cache.upgrades.dumps import records
+from cache.upgrades.dumps.merging import last_version, read_dumps
+from cache.upgrades.dumps.positions import parse_position
 from cache.values.codec import decode_key, decode_value, encode_key, encode_value
 from tests.integration.releases.application import CENTURY, NUMBER_COUNT, VALUES
 from tests.integration.releases.fixtures import FIRST_LINE, framed, records_of, set_age, unpack

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from cache.upgrades.dumps import find_dumps, folders, running_workers
+from cache.upgrades.dumps import folders
+from cache.upgrades.dumps.folders import find_dumps, running_workers
 from tests.integration.releases.fixtures import FIRST_LINE, network_namespace, unpack
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")

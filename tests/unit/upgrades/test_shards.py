@@ -2,8 +2,8 @@
 
 import msgspec
 
-from cache.cluster.consistent.machine import ConsistentMachine
-from cache.cluster.consistent.state.commands import Destroy, StructureKind
+from cache.consistent.machine import ConsistentMachine
+from cache.consistent.state.commands import Destroy, StructureKind
 
 encode = msgspec.msgpack.encode
 

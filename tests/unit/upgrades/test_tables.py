@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from cache.cluster.placement.messages import Report
+from cache.cluster.placement.messages import MemberReport
 from cache.cluster.placement.quorum import Refusal, judge
 from cache.cluster.placement.survey import Survey
 from cache.cluster.placement.table import NONCE_BITS, Assignment, MemberEntry
@@ -31,7 +31,7 @@ def _read(folder, *, effective=LAST, doubts=()):
 def _judge(table, names):
     seats = [MemberEntry(f"{name}#1", name, f"{name}:1") for name in names]
     return judge(
-        Survey(reports={one.id: Report(one, (9, ""), table.id, table, 0.0) for one in seats})
+        Survey(reports={one.id: MemberReport(one, (9, ""), table.id, table, 0.0) for one in seats})
     )
 
 
@@ -41,7 +41,7 @@ def test_members_and_rows_stay_and_an_unhealed_partition_begins_empty(tmp_path):
     assert (store, table.id, table.cluster) == ("a", LAST, FIRST)
     assert table.assignments == (Assignment(LAST, ("a#0", "b#0"), ("c#0",), FIRST), Assignment())
     assert table.member_entries[3] == MemberEntry(
-        *("d#0", "d", "d:1", 1, "host", None, 64, 2, True, False, 1, 7.0, False),
+        *("d#0", "d", "d:1", 1, "host", None, 64, 2, True, False, 1, 7.0),
         stores=(("orders", True),),
         backed=("orders",),
         strays=(("resp:", 0),),

@@ -20,7 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache import CodecError, SyncCache, ValueType
-from cache.backends.redis.layout import Values
+from cache.backends.redis.layout import RedisValues
 from cache.cluster import ClusterConfig, ConsistentConfig, Node
 from cache.decorator.results import ResultType
 from cache.values.codec import SHAPED, decode_value, encode_value, with_shape, with_tags
@@ -90,9 +90,9 @@ def result_type(annotation: Any) -> ResultType:
 
 
 def as_entry(old: Any, value: object, new: Any) -> Any:
-    encoded = with_tags(Values(ValueType(old), "map").encode(value), ["tag"])
+    encoded = with_tags(RedisValues(ValueType(old), "map").encode(value), ["tag"])
     try:
-        return Values(ValueType(new), "map").decode(encoded)
+        return RedisValues(ValueType(new), "map").decode(encoded)
     except CodecError:
         return ABSENT
 
@@ -157,7 +157,7 @@ Rights = enum.IntFlag("Rights", "READ WRITE DELETE")
     "wrap", [lambda one: one, lambda one: {"all": [one]}, lambda one: {one: 1}]
 )
 def test_an_undeclared_member_is_read_while_it_has_its_number(member, wrap, monkeypatch) -> None:
-    kind, values = type(member), Values(None, "map")
+    kind, values = type(member), RedisValues(None, "map")
     encoded = values.encode(wrap(member))
     assert wrap(int(member)) == values.decode(encoded)
 

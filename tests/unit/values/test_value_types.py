@@ -29,10 +29,10 @@ from werkzeug.datastructures import MultiDict
 import cache
 from cache import CodecError, ConfigError, SyncCache, ValueType
 from cache.backends.local.handle import STRICT_KEY_BYTES_MAX, STRICT_VALUE_BYTES_MAX
-from cache.backends.redis.layout import Values
+from cache.backends.redis.layout import RedisValues
 from cache.cli.data import _for_json
 from cache.cluster import AtLeast, ClusterConfig, Node
-from cache.cluster.client.member import pack, unpack
+from cache.cluster.client.remote_member import pack, unpack
 from cache.errors import WrongTypeError
 from cache.features.entries.operations import is_same
 from cache.features.redis.values import as_text
@@ -148,7 +148,7 @@ async def test_standard_types_come_back_the_same(url: str) -> None:
 
 @pytest.mark.parametrize(("kind", "value"), DECLARED)
 def test_declared_types_come_back_the_same(kind: Any, value: object) -> None:
-    codec = Values(ValueType(kind), "map")
+    codec = RedisValues(ValueType(kind), "map")
 
     assert repr(value) == repr(codec.decode(with_tags(codec.encode(value), ["tag"])))
 
@@ -169,7 +169,7 @@ def test_a_value_that_its_type_would_change_is_rejected(
     kind: Any, value: Any, problem: str
 ) -> None:
     with pytest.raises(CodecError, match=problem):
-        Values(ValueType(kind), "map").encode(value)
+        RedisValues(ValueType(kind), "map").encode(value)
 
 
 @pytest.mark.parametrize("kind", ["User", User | Account])

@@ -1,4 +1,4 @@
-"""`Group`: a consumer group of a stream, with its consumers and the entries that they have yet to confirm.
+"""`ConsumerGroup`: the consumers of a stream in one group, and the entries that they have yet to confirm.
 
 They are items of the stream, so they expire, move and are replicated with it.
 """
@@ -12,7 +12,7 @@ from msgspec.msgpack import Decoder, encode
 
 from cache.features.redis.data.items import ITEM_BYTES
 from cache.features.redis.data.streams import ID_MAX, StreamRows, name_of
-from cache.features.redis.database import Database
+from cache.features.redis.database import RedisDatabase
 
 GROUP: Final = b"g"
 """Precedes the name of a group. The item has the id that it has delivered last, and then any `read_count`."""
@@ -21,7 +21,7 @@ SEEN_INTERVAL: Final = 5000
 """Milliseconds for which a read without entries writes nothing. A write would wake its own wait."""
 
 
-class Pending(NamedTuple):
+class PendingEntry(NamedTuple):
     """An entry that was delivered, and is not confirmed."""
 
     consumer: bytes
@@ -30,13 +30,13 @@ class Pending(NamedTuple):
     deliveries: int
 
 
-_PENDING: Final = Decoder(Pending)
+_PENDING: Final = Decoder(PendingEntry)
 
 
-class Group:
+class ConsumerGroup:
     """One group within one command. Its reads do not see its changes, which `store` writes."""
 
-    def __init__(self, db: Database, stream: StreamRows, name: bytes) -> None:
+    def __init__(self, db: RedisDatabase, stream: StreamRows, name: bytes) -> None:
         self.stream, self.now = stream, int(db.wall * 1000)
         self._db, self._own = db, GROUP + name
         self._consumers, self._pending = (
@@ -93,7 +93,7 @@ class Group:
         self._changes[self._consumers + consumer] = None
         return len(own)
 
-    def pending(self, first: int = 0, last: int = ID_MAX) -> Iterator[tuple[int, Pending]]:
+    def pending(self, first: int = 0, last: int = ID_MAX) -> Iterator[tuple[int, PendingEntry]]:
         """Yield the pending entries from one id to another, with both."""
         for name, value in (
             self.stream.others(self._pending, name_of(first)) if first <= last else ()
@@ -103,11 +103,11 @@ class Group:
             self._db.charge(ITEM_BYTES)
             yield id_, _PENDING.decode(value)
 
-    def get(self, id_: int) -> Pending | None:
+    def get(self, id_: int) -> PendingEntry | None:
         """Return an entry's delivery, if it is pending."""
         value = self.stream.other(self._pending + name_of(id_))
         return None if value is None else _PENDING.decode(value)
 
-    def put(self, id_: int, pending: Pending | None) -> None:
+    def put(self, id_: int, pending: PendingEntry | None) -> None:
         """Make an entry pending, or with None confirm it."""
         self._changes[self._pending + name_of(id_)] = None if pending is None else encode(pending)

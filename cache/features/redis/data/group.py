@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from cache.features.redis.arguments import SYNTAX, integer
 from cache.features.redis.command import ONE_KEY, Apply, FindKeys, RespCommand
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 
 Keys = tuple[int, int, int] | FindKeys
 
@@ -27,7 +27,7 @@ class CommandGroup:
     def write(
         self, names: str, arity: int, since: str, *flags: str, keys: Keys = ONE_KEY
     ) -> Callable[[Apply], Apply]:
-        """Add a command that may change its keys. It raises `CommandError` only before it does."""
+        """Add a command that may change its keys. It raises `ReplyError` only before it does."""
         return self.add(names, arity, since, "write", *flags, keys=keys)
 
     def add(
@@ -62,7 +62,7 @@ def counted_keys(at: int, *, after_target: bool = False) -> FindKeys:
     def find(words: list[bytes]) -> list[bytes]:
         try:
             count = max(0, integer(words[at]))
-        except CommandError:
+        except ReplyError:
             count = 0  # The command itself reports it.
         return words[1 : 1 + after_target] + words[at + 1 : at + 1 + count]
 
@@ -73,19 +73,19 @@ def split_keys(words: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
     """Return the keys that the word `at` counts, and the words after them."""
     count = integer(words[at])
     if count < 1:
-        raise CommandError("ERR numkeys should be greater than 0")
+        raise ReplyError("ERR numkeys should be greater than 0")
     if at + count >= len(words):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     return words[at + 1 : at + 1 + count], words[at + 1 + count :]
 
 
 def pairs(words: list[bytes], start: int) -> list[tuple[bytes, bytes]]:
-    """Return the words from `start` in pairs, or raise `CommandError` if one is left."""
+    """Return the words from `start` in pairs, or raise `ReplyError` if one is left."""
     if (len(words) - start) % 2:
         raise wrong_count(words)
     return list(zip(words[start::2], words[start + 1 :: 2], strict=True))
 
 
-def wrong_count(words: list[bytes]) -> CommandError:
+def wrong_count(words: list[bytes]) -> ReplyError:
     """Return the error for a wrong number of arguments."""
-    return CommandError(f"ERR wrong number of arguments for '{words[0].decode()}' command")
+    return ReplyError(f"ERR wrong number of arguments for '{words[0].decode()}' command")

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Final
 
 from cache.features.redis.arguments import SYNTAX, integer
-from cache.features.redis.data.consumers import Group, Pending
+from cache.features.redis.data.consumers import ConsumerGroup, PendingEntry
 from cache.features.redis.data.group import CommandGroup
 from cache.features.redis.data.items import at_least
 from cache.features.redis.data.streams import (
@@ -22,8 +22,8 @@ from cache.features.redis.data.streams import (
     shown,
     text_of,
 )
-from cache.features.redis.database import Database
-from cache.features.redis.replies import OK, CommandError, NullArray, Reply
+from cache.features.redis.database import RedisDatabase
+from cache.features.redis.replies import OK, NullArray, Reply, ReplyError
 
 GROUPS: Final = CommandGroup("stream")
 XGROUP: Final = CommandGroup("stream")
@@ -39,26 +39,26 @@ def _text(word: bytes) -> str:
     return word.decode(errors="replace")
 
 
-def _group(db: Database, key: bytes, name: bytes, where: str = "") -> Group:
-    if not (group := Group(db, db.open(StreamRows, key), name)).exists:
-        raise CommandError(
+def _group(db: RedisDatabase, key: bytes, name: bytes, where: str = "") -> ConsumerGroup:
+    if not (group := ConsumerGroup(db, db.open(StreamRows, key), name)).exists:
+        raise ReplyError(
             f"NOGROUP No such key '{_text(key)}' or consumer group '{_text(name)}'{where}"
         )
     return group
 
 
-def named_group(db: Database, words: list[bytes], missing_key: str) -> Group:
+def named_group(db: RedisDatabase, words: list[bytes], missing_key: str) -> ConsumerGroup:
     """Return the group of a subcommand."""
     if not (stream := db.open(StreamRows, words[2])):
-        raise CommandError(missing_key)
-    if not (group := Group(db, stream, words[3])).exists:
-        raise CommandError(
+        raise ReplyError(missing_key)
+    if not (group := ConsumerGroup(db, stream, words[3])).exists:
+        raise ReplyError(
             f"NOGROUP No such consumer group '{_text(words[3])}' for key name '{_text(words[2])}'"
         )
     return group
 
 
-def _entry(db: Database, group: Group, id_: int) -> Reply:
+def _entry(db: RedisDatabase, group: ConsumerGroup, id_: int) -> Reply:
     """Return an entry, or None if it was removed."""
     if (item := group.stream.item(name_of(id_))) is None:
         return None
@@ -79,27 +79,27 @@ def _start_options(words: list[bytes]) -> tuple[bool, int | None]:
     options = [word.lower() for word in words]
     rest = [word for word in options if word != b"mkstream"]
     if rest and (len(rest) != 2 or rest[0] != b"entriesread" or integer(rest[1]) < -1):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     count = integer(rest[1]) if rest else -1
     return len(rest) < len(options), None if count < 0 else count
 
 
 @XGROUP.write("xgroup|create", -5, "5.0.0", "denyoom", keys=SECOND_WORD)
-def create(db: Database, words: list[bytes]) -> Reply:
+def create(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Create a consumer group."""
     (may_create, read_count), stream = _start_options(words[5:]), db.open(StreamRows, words[2])
     if not (stream or may_create):
-        raise CommandError(NO_STREAM)
+        raise ReplyError(NO_STREAM)
     start = stream.last_id() if words[4] == b"$" else id_of(words[4])
-    if (group := Group(db, stream, words[3])).exists:
-        raise CommandError("BUSYGROUP Consumer Group name already exists")
+    if (group := ConsumerGroup(db, stream, words[3])).exists:
+        raise ReplyError("BUSYGROUP Consumer Group name already exists")
     group.move_to(start, read_count)
     group.store()
     return OK
 
 
 @XGROUP.write("xgroup|setid", -5, "5.0.0", keys=SECOND_WORD)
-def setid(db: Database, words: list[bytes]) -> Reply:
+def setid(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Set the id after which a group continues."""
     _, read_count = _start_options(words[5:])
     group = named_group(db, words, NO_STREAM)
@@ -110,18 +110,18 @@ def setid(db: Database, words: list[bytes]) -> Reply:
 
 
 @XGROUP.write("xgroup|destroy", 4, "5.0.0", keys=SECOND_WORD)
-def destroy(db: Database, words: list[bytes]) -> Reply:
+def destroy(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove a consumer group."""
     if not (stream := db.open(StreamRows, words[2])):
-        raise CommandError(NO_STREAM)
-    if (group := Group(db, stream, words[3])).exists:
+        raise ReplyError(NO_STREAM)
+    if (group := ConsumerGroup(db, stream, words[3])).exists:
         group.destroy()
         group.store()
     return int(group.exists)
 
 
 @XGROUP.write("xgroup|createconsumer", 5, "6.2.0", "denyoom", keys=SECOND_WORD)
-def createconsumer(db: Database, words: list[bytes]) -> Reply:
+def createconsumer(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Add a consumer to a group."""
     if is_new := (group := named_group(db, words, NO_STREAM)).see(words[4]):
         group.store()
@@ -129,7 +129,7 @@ def createconsumer(db: Database, words: list[bytes]) -> Reply:
 
 
 @XGROUP.write("xgroup|delconsumer", 5, "5.0.0", keys=SECOND_WORD)
-def delconsumer(db: Database, words: list[bytes]) -> Reply:
+def delconsumer(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove a consumer, and its pending entries."""
     count = (group := named_group(db, words, NO_STREAM)).forget(words[4])
     group.store()
@@ -140,7 +140,7 @@ def delconsumer(db: Database, words: list[bytes]) -> Reply:
 
 
 @GROUPS.write("xreadgroup", -7, "5.0.0", "blocking", keys=read_keys)
-def xreadgroup(db: Database, words: list[bytes]) -> Reply:
+def xreadgroup(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Deliver the new entries of streams to a consumer, or its pending ones again."""
     count, seconds, keys, ids = read_options(words)
     name, consumer = words[2:4]
@@ -156,7 +156,7 @@ def xreadgroup(db: Database, words: list[bytes]) -> Reply:
         elif entries := group.stream.between(group.last_id + 1, ID_MAX, count):
             db.charge(sum(len(one.value) for one in entries))
             for one in entries if needs_ack else ():
-                group.put(int.from_bytes(one.name), Pending(consumer, group.now, 1))
+                group.put(int.from_bytes(one.name), PendingEntry(consumer, group.now, 1))
             read_count = None if group.read_count is None else group.read_count + len(entries)
             group.move_to(int.from_bytes(entries[-1].name), read_count)
             found[key] = shown(entries)
@@ -166,20 +166,22 @@ def xreadgroup(db: Database, words: list[bytes]) -> Reply:
     return by_stream(found)
 
 
-def _deliver_again(db: Database, group: Group, consumer: bytes, after: int, count: int) -> Reply:
+def _deliver_again(
+    db: RedisDatabase, group: ConsumerGroup, consumer: bytes, after: int, count: int
+) -> Reply:
     own = (pair for pair in group.pending(after + 1) if pair[1].consumer == consumer)
     entries: list[Reply] = []
     for id_, pending in islice(own, None if count < 0 else count):
         if (entry := _entry(db, group, id_)) is not None:
-            group.put(id_, Pending(consumer, group.now, pending.deliveries + 1))
+            group.put(id_, PendingEntry(consumer, group.now, pending.deliveries + 1))
         entries.append(entry or [text_of(id_), NullArray()])
     return entries
 
 
 @GROUPS.write("xack", -4, "5.0.0", "fast")
-def xack(db: Database, words: list[bytes]) -> Reply:
+def xack(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Confirm pending entries."""
-    if not (group := Group(db, db.open(StreamRows, words[1]), words[2])).exists:
+    if not (group := ConsumerGroup(db, db.open(StreamRows, words[1]), words[2])).exists:
         return 0
     pending = [id_ for id_ in dict.fromkeys(map(id_of, words[3:])) if group.get(id_)]
     for id_ in pending:
@@ -189,13 +191,13 @@ def xack(db: Database, words: list[bytes]) -> Reply:
 
 
 @GROUPS.read("xpending", -3, "5.0.0")
-def xpending(db: Database, words: list[bytes]) -> Reply:
+def xpending(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Describe the pending entries of a group."""
     rest, idle_min = words[3:], 0
     if len(rest) > 4 and rest[0].lower() == b"idle":
         idle_min, rest = integer(rest[1]), rest[2:]
     if len(rest) not in (0, 3, 4):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     if not rest:
         pending = dict(_group(db, words[1], words[2]).pending())
         if not pending:
@@ -220,7 +222,7 @@ def xpending(db: Database, words: list[bytes]) -> Reply:
     return found
 
 
-def _is_idle(group: Group, pending: Pending, idle_min: int) -> bool:
+def _is_idle(group: ConsumerGroup, pending: PendingEntry, idle_min: int) -> bool:
     return max(0, group.now - pending.delivered_at) >= idle_min
 
 
@@ -234,12 +236,12 @@ def _claim_options(words: list[bytes]) -> tuple[list[int], dict[bytes, int]]:
         elif name in (b"idle", b"time", b"retrycount", b"lastid") and (value := next(rest, None)):
             options[name] = id_of(value) if name == b"lastid" else integer(value)
         else:
-            raise CommandError(f"ERR Unrecognized XCLAIM option '{_text(word)}'")
+            raise ReplyError(f"ERR Unrecognized XCLAIM option '{_text(word)}'")
     return [*dict.fromkeys(map(id_of, words[:count]))], options
 
 
 @GROUPS.write("xclaim", -6, "5.0.0", "fast")
-def xclaim(db: Database, words: list[bytes]) -> Reply:
+def xclaim(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Give pending entries to another consumer."""
     group, consumer = _group(db, words[1], words[2]), words[3]
     idle_min, (ids, options) = integer(words[4]), _claim_options(words[5:])
@@ -252,7 +254,7 @@ def xclaim(db: Database, words: list[bytes]) -> Reply:
         elif _is_idle(group, pending, idle_min) if pending else b"force" in options:
             deliveries = (pending.deliveries if pending else 1) + (b"justid" not in options)
             given = options.get(b"retrycount", -1)
-            group.put(id_, Pending(consumer, at, deliveries if given < 0 else given))
+            group.put(id_, PendingEntry(consumer, at, deliveries if given < 0 else given))
             claimed.append(text_of(id_) if b"justid" in options else entry)
     if options.get(b"lastid", 0) > group.last_id:
         group.move_to(options[b"lastid"], group.read_count)
@@ -263,13 +265,13 @@ def xclaim(db: Database, words: list[bytes]) -> Reply:
 
 
 @GROUPS.write("xautoclaim", -6, "6.2.0", "fast")
-def xautoclaim(db: Database, words: list[bytes]) -> Reply:
+def xautoclaim(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Give the entries that have been pending for a while to another consumer."""
     idle_min, first, count = integer(words[4]), bound_of(words[5], is_end=False), 100
     rest = [word for word in words[6:] if word.lower() != b"justid"]
     if rest:
         if len(rest) != 2 or rest[0].lower() != b"count":
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
         count = at_least(1, rest[1], "ERR COUNT must be > 0")
     group, only_ids = _group(db, words[1], words[2]), len(rest) < len(words) - 6
     claimed, removed, cursor = list[Reply](), list[Reply](), 0
@@ -281,7 +283,7 @@ def xautoclaim(db: Database, words: list[bytes]) -> Reply:
             group.put(id_, None)
             removed.append(text_of(id_))
         elif _is_idle(group, pending, idle_min):
-            group.put(id_, Pending(words[3], group.now, pending.deliveries + (not only_ids)))
+            group.put(id_, PendingEntry(words[3], group.now, pending.deliveries + (not only_ids)))
             claimed.append(text_of(id_) if only_ids else entry)
     if claimed:
         group.see(words[3])

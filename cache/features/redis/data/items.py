@@ -9,10 +9,10 @@ from cache.features.collections.rows import CollectionRows
 from cache.features.redis.arguments import SYNTAX, cursor_of, integer, scan_options, timeout_of
 from cache.features.redis.data.cursors import cursor_at, name_at
 from cache.features.redis.data.group import split_keys
-from cache.features.redis.database import Database, require
+from cache.features.redis.database import RedisDatabase, require
 from cache.features.redis.numbers import whole_number
 from cache.features.redis.patterns import matcher
-from cache.features.redis.replies import CommandError, Reply
+from cache.features.redis.replies import Reply, ReplyError
 from cache.store.items import Item
 
 GROWS: Final = ("denyoom", "fast")
@@ -29,9 +29,9 @@ def ranks(start: bytes, stop: bytes) -> tuple[int, int | None]:
 
 
 def at_least(least: int, word: bytes, error: str) -> int:
-    """Parse an integer with a lower bound, or raise `CommandError`."""
+    """Parse an integer with a lower bound, or raise `ReplyError`."""
     if (number := whole_number(word)) is None or number < least:
-        raise CommandError(error)
+        raise ReplyError(error)
     return number
 
 
@@ -41,9 +41,9 @@ def pop_count(word: bytes) -> int:
 
 
 def choice(word: bytes, first: bytes, second: bytes) -> bool:
-    """Return whether a word is the first of two options, or raise `CommandError` if it is neither."""
+    """Return whether a word is the first of two options, or raise `ReplyError` if it is neither."""
     if word.lower() not in (first, second):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     return word.lower() == first
 
 
@@ -54,7 +54,7 @@ def multi_pop(words: list[bytes], first: bytes, second: bytes) -> tuple[list[byt
         timeout_of(words[1])
     keys, rest = split_keys(words, 1 + is_blocking)
     if len(rest) not in (1, 3) or (len(rest) == 3 and rest[1].lower() != b"count"):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     is_first = choice(rest[0], first, second)
     count = at_least(1, rest[2], "ERR count should be greater than 0") if rest[1:] else 1
     return keys, is_first, count
@@ -65,17 +65,17 @@ def intersection_limit(words: list[bytes]) -> int | None:
     if not words:
         return None
     if len(words) != 2 or words[0].lower() != b"limit":
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     return at_least(0, words[1], "ERR LIMIT can't be negative") or None
 
 
-def everything(db: Database, collection: CollectionRows) -> list[Item]:
+def everything(db: RedisDatabase, collection: CollectionRows) -> list[Item]:
     """Return all items, and count them as the transaction's work."""
     db.charge(ITEM_BYTES * len(collection))
     return collection.slice()
 
 
-def sample(db: Database, collection: CollectionRows, count: int) -> list[Item]:
+def sample(db: RedisDatabase, collection: CollectionRows, count: int) -> list[Item]:
     """Return random items. A negative count allows repetitions."""
     if count < 0:
         require(
@@ -90,12 +90,12 @@ def sample_options(words: list[bytes], option: bytes) -> tuple[int, bool]:
     """Parse `count [option]`."""
     count = integer(words[0])
     if [word.lower() for word in words[1:]] not in ([], [option]):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     return count, len(words) > 1
 
 
 def scan(
-    db: Database,
+    db: RedisDatabase,
     collection: CollectionRows,
     words: list[bytes],
     shown: Callable[[Item], list[bytes]],
@@ -103,7 +103,7 @@ def scan(
     """Reply to `HSCAN` and the like. The pattern applies to the first word that an item is shown as."""
     cursor, options = cursor_of(words[2]), scan_options(words[3:])
     if options.type is not None:
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     matches = matcher(b"*" if options.pattern is None else options.pattern)
     first = name_at(cursor, lambda: (one.name for one in everything(db, collection)))
     items, rest = collection.page(first, options.count, db.context.reply_bytes_max // 2)

@@ -10,9 +10,9 @@ from msgspec.msgpack import decode, encode
 from cache.features.redis.arguments import copy_options, expire_condition, expiry_of
 from cache.features.redis.command import ALL_KEYS, TWO_KEYS
 from cache.features.redis.data.group import CommandGroup
-from cache.features.redis.database import Database, value_of
+from cache.features.redis.database import RedisDatabase, value_of
 from cache.features.redis.numbers import whole_number
-from cache.features.redis.replies import OK, CommandError, Reply, SimpleString
+from cache.features.redis.replies import OK, Reply, ReplyError, SimpleString
 from cache.features.redis.values import as_text
 from cache.store.items import Item, head_of
 
@@ -40,19 +40,19 @@ _UNITS: Final = {b"expire": b"EX", b"pexpire": b"PX", b"expireat": b"EXAT", b"pe
 
 @KEYS.write("del", -2, "1.0.0", keys=ALL_KEYS)
 @KEYS.write("unlink", -2, "4.0.0", "fast", keys=ALL_KEYS)
-def delete(db: Database, words: list[bytes]) -> Reply:
+def delete(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove keys."""
     return sum(map(db.remove, words[1:]))
 
 
 @KEYS.read("exists touch", -2, "1.0.0", "fast", keys=ALL_KEYS)
-def exists(db: Database, words: list[bytes]) -> Reply:
+def exists(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Count the keys that exist."""
     return sum(db.entry(key) is not None for key in words[1:])
 
 
 @KEYS.read("type", 2, "1.0.0", "fast")
-def type_(db: Database, words: list[bytes]) -> Reply:
+def type_(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the type of a value."""
     if (entry := db.entry(words[1], is_use=False)) is None:
         return SimpleString(b"none")
@@ -64,13 +64,13 @@ def type_(db: Database, words: list[bytes]) -> Reply:
 @OBJECT.read(
     "object|encoding object|freq object|idletime object|refcount", 3, "2.2.3", keys=(2, 2, 1)
 )
-def object_(db: Database, words: list[bytes]) -> Reply:
+def object_(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Describe a value as Redis would. Frequencies and idle times are not tracked."""
     if (entry := db.entry(words[2], is_use=False)) is None:
         return None
     aspect = words[1].lower()
     if aspect == b"freq":
-        raise CommandError("ERR access frequencies are not tracked")
+        raise ReplyError("ERR access frequencies are not tracked")
     if aspect != b"encoding":
         return 1 if aspect == b"refcount" else 0
     if (head := head_of(entry.value)) is not None:
@@ -82,29 +82,29 @@ def object_(db: Database, words: list[bytes]) -> Reply:
 
 @KEYS.write("rename", 3, "1.0.0", keys=TWO_KEYS)
 @KEYS.write("renamenx", 3, "1.0.0", "fast", keys=TWO_KEYS)
-def rename(db: Database, words: list[bytes]) -> Reply:
+def rename(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Rename a key."""
     name, source, target = words
     if (dumped := _dump(db, source)) is None:
-        raise CommandError("ERR no such key")
+        raise ReplyError("ERR no such key")
     if moved := source != target and _restore(db, target, dumped, replaces=name == b"rename"):
         db.remove(source)
     return OK if name == b"rename" else int(moved)
 
 
 @KEYS.write("copy", -3, "6.2.0", "denyoom", keys=TWO_KEYS)
-def copy(db: Database, words: list[bytes]) -> Reply:
+def copy(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Copy a value with its expiry and its tags."""
     database, replaces = copy_options(words[3:])
     if database is not None:
-        raise CommandError(ONE_DATABASE)
+        raise ReplyError(ONE_DATABASE)
     if words[1] == words[2]:
-        raise CommandError(SAME_OBJECT)
+        raise ReplyError(SAME_OBJECT)
     dumped = _dump(db, words[1])
     return int(dumped is not None and _restore(db, words[2], dumped, replaces=replaces))
 
 
-def _dump(db: Database, key: bytes) -> bytes | None:
+def _dump(db: RedisDatabase, key: bytes) -> bytes | None:
     if (entry := db.entry(key)) is None:
         return None
     items = []
@@ -115,7 +115,7 @@ def _dump(db: Database, key: bytes) -> bytes | None:
 
 
 def _restore(
-    db: Database, key: bytes, dumped: bytes, *, replaces: bool, with_tags: bool = True
+    db: RedisDatabase, key: bytes, dumped: bytes, *, replaces: bool, with_tags: bool = True
 ) -> bool:
     if not replaces and db.entry(key, is_use=False):
         return False
@@ -129,13 +129,13 @@ def _restore(
 
 
 @STEPS.read("step.dump", 2, "")
-def dump(db: Database, words: list[bytes]) -> Reply:
+def dump(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return a key's value, time to live and tags for `restore`, or nothing but b"" if it is absent."""
     return _dump(db, words[1]) or b""
 
 
 @STEPS.write("step.restore", 5, "")
-def restore(db: Database, words: list[bytes]) -> Reply:
+def restore(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Store the result of `dump`. Two more words, unless empty, replace a key and keep the tags."""
     key, dumped, replaces, with_tags = words[1:]
     return int(
@@ -145,14 +145,14 @@ def restore(db: Database, words: list[bytes]) -> Reply:
 
 
 @STEPS.read("step.version", 2, "")
-def version(db: Database, words: list[bytes]) -> Reply:
+def version(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the number that `WATCH` compares."""
     return -1 if (entry := db.entry(words[1], is_use=False)) is None else entry.version
 
 
 @KEYS.read("ttl pttl", 2, "2.6.0", "fast")
 @KEYS.read("expiretime pexpiretime", 2, "7.0.0", "fast")
-def ttl(db: Database, words: list[bytes]) -> Reply:
+def ttl(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the time that a key has left, or its expiry; -1 if it has none, and -2 if it is absent."""
     if (entry := db.entry(words[1], is_use=False)) is None:
         return -2
@@ -164,7 +164,7 @@ def ttl(db: Database, words: list[bytes]) -> Reply:
 
 
 @KEYS.write("expire pexpire expireat pexpireat", -3, "2.6.0", "fast")
-def expire(db: Database, words: list[bytes]) -> Reply:
+def expire(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Set a key's time to live, or its expiry."""
     condition = expire_condition(words[3:])
     seconds = expiry_of(_UNITS[words[0]], words[2], db.wall, words[0].decode())
@@ -184,7 +184,7 @@ def expire(db: Database, words: list[bytes]) -> Reply:
 
 
 @KEYS.write("persist", 2, "2.2.0", "fast")
-def persist(db: Database, words: list[bytes]) -> Reply:
+def persist(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove a key's expiry."""
     if (entry := db.entry(words[1], is_use=False)) is None or entry.expiry == math.inf:
         return 0

@@ -10,7 +10,7 @@ from cache.features.collections.rows import SortedSetRows
 from cache.features.redis.arguments import SYNTAX, integer
 from cache.features.redis.data.items import ranks
 from cache.features.redis.numbers import double
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.features.redis.values import to_field
 from cache.store.items import Item, Scores, Span
 
@@ -21,7 +21,7 @@ _ABOVE_ALL: Final = b"\xff"
 
 
 @dataclass(slots=True)
-class Range:
+class ZRange:
     """The arguments of `ZRANGE`. With `reverse`, bounds of scores and of bytes come highest first."""
 
     first: bytes
@@ -33,7 +33,7 @@ class Range:
     with_scores: bool = False
 
     def select(self, members: SortedSetRows) -> list[Item]:
-        """Return the members in the range, or raise `CommandError` if a bound is invalid."""
+        """Return the members in the range, or raise `ReplyError` if a bound is invalid."""
         if self.by == RANK:
             return members.slice(*ranks(self.first, self.last), reverse=self.reverse)
         bounds = (self.last, self.first) if self.reverse else (self.first, self.last)
@@ -47,10 +47,10 @@ class Range:
         )
 
 
-def range_of(name: bytes, words: list[bytes]) -> Range:
+def range_of(name: bytes, words: list[bytes]) -> ZRange:
     """Parse what follows the keys of `ZRANGE`, or of a command whose name has some of its options."""
     by = next((one for one in (SCORE, LEX) if name.endswith(one)), RANK)
-    found = Range(words[0], words[1], by, name.startswith(b"zrev"))
+    found = ZRange(words[0], words[1], by, name.startswith(b"zrev"))
     is_general, has_limit, at = name in (b"zrange", b"zrangestore"), False, 2
     while at < len(words):
         option = words[at].lower()
@@ -64,14 +64,14 @@ def range_of(name: bytes, words: list[bytes]) -> Range:
         elif is_general and option in (SCORE, LEX) and found.by == RANK:
             found.by = option
         else:
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
         at += 1
     if has_limit and found.by == RANK:
-        raise CommandError(
+        raise ReplyError(
             f"{SYNTAX}, LIMIT is only supported in combination with either BYSCORE or BYLEX"
         )
     if found.with_scores and found.by == LEX:
-        raise CommandError(f"{SYNTAX}, WITHSCORES not supported in combination with BYLEX")
+        raise ReplyError(f"{SYNTAX}, WITHSCORES not supported in combination with BYLEX")
     return found
 
 
@@ -94,5 +94,5 @@ def _edge(word: bytes, lies_after: bytes) -> bytes:
     if word in (b"-", b"+"):
         return b"" if word == b"-" else _ABOVE_ALL
     if word[:1] not in (b"(", b"["):
-        raise CommandError("ERR min or max not valid string range item")
+        raise ReplyError("ERR min or max not valid string range item")
     return to_field(word[1:]) + (b"\0" if word[:1] == lies_after else b"")

@@ -13,9 +13,9 @@ from cache.features.redis.command import TWO_KEYS
 from cache.features.redis.data import items, ranges
 from cache.features.redis.data.group import CommandGroup, counted_keys, split_keys
 from cache.features.redis.data.items import BEFORE_TIMEOUT, GROWS
-from cache.features.redis.database import Database
+from cache.features.redis.database import RedisDatabase
 from cache.features.redis.numbers import double
-from cache.features.redis.replies import CommandError, NullArray, Reply, with_pairs
+from cache.features.redis.replies import NullArray, Reply, ReplyError, with_pairs
 from cache.features.redis.values import from_field, to_field
 from cache.store.items import Item, head_of
 
@@ -32,7 +32,7 @@ def _shown(found: list[Item], *, with_scores: bool) -> Reply:
     return [from_field(one.name) for one in found]
 
 
-def _store(db: Database, key: bytes, found: list[Item]) -> int:
+def _store(db: RedisDatabase, key: bytes, found: list[Item]) -> int:
     return db.replace(SortedSetRows, key).put({one.name: one.score or 0.0 for one in found})
 
 
@@ -40,7 +40,7 @@ def _store(db: Database, key: bytes, found: list[Item]) -> int:
 
 
 @SORTED_SETS.write("zadd", -4, "1.2.0", *GROWS)
-def zadd(db: Database, words: list[bytes]) -> Reply:
+def zadd(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Add members, or change their scores."""
     options, given = _add_arguments(words[2:])
     members, changed = db.open(SortedSetRows, words[1]), dict[bytes, float]()
@@ -51,7 +51,7 @@ def zadd(db: Database, words: list[bytes]) -> Reply:
             continue
         score = amount + (old or 0.0) if b"incr" in options else amount
         if math.isnan(score):
-            raise CommandError("ERR resulting score is not a number (NaN)")
+            raise ReplyError("ERR resulting score is not a number (NaN)")
         if old is not None and (
             (b"gt" in options and score <= old) or (b"lt" in options and score >= old)
         ):
@@ -67,31 +67,31 @@ def _add_arguments(words: list[bytes]) -> tuple[set[bytes], list[tuple[bytes, fl
     at = next((at for at, word in enumerate(words) if word.lower() not in _OPTIONS), len(words))
     options, rest = {word.lower() for word in words[:at]}, words[at:]
     if not rest or len(rest) % 2:
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     if {b"nx", b"xx"} <= options:
-        raise CommandError("ERR XX and NX options at the same time are not compatible")
+        raise ReplyError("ERR XX and NX options at the same time are not compatible")
     if len(options & {b"nx", b"gt", b"lt"}) > 1:
-        raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
+        raise ReplyError("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"incr" in options and len(rest) > 2:
-        raise CommandError("ERR INCR option supports a single increment-element pair")
+        raise ReplyError("ERR INCR option supports a single increment-element pair")
     return options, list(zip(map(to_field, rest[1::2]), map(double, rest[::2]), strict=True))
 
 
 @SORTED_SETS.write("zincrby", 4, "1.2.0", *GROWS)
-def zincrby(db: Database, words: list[bytes]) -> Reply:
+def zincrby(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Add to a member's score."""
     return zadd(db, [*words[:2], b"incr", *words[2:]])
 
 
 @SORTED_SETS.write("zrem", -3, "1.2.0", "fast")
-def zrem(db: Database, words: list[bytes]) -> Reply:
+def zrem(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove members."""
     return db.open(SortedSetRows, words[1]).discard(map(to_field, words[2:]))
 
 
 @SORTED_SETS.read("zscore", 3, "1.2.0", "fast")
 @SORTED_SETS.read("zmscore", -3, "6.2.0", "fast")
-def zscore(db: Database, words: list[bytes]) -> Reply:
+def zscore(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the scores of members."""
     members = db.open(SortedSetRows, words[1])
     found: list[Reply] = [members.score(to_field(one)) for one in words[2:]]
@@ -99,7 +99,7 @@ def zscore(db: Database, words: list[bytes]) -> Reply:
 
 
 @SORTED_SETS.read("zrank zrevrank", 3, "2.0.0", "fast")
-def zrank(db: Database, words: list[bytes]) -> Reply:
+def zrank(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return how many members come before one."""
     return db.open(SortedSetRows, words[1]).rank(
         to_field(words[2]), reverse=words[0] == b"zrevrank"
@@ -107,7 +107,7 @@ def zrank(db: Database, words: list[bytes]) -> Reply:
 
 
 @SORTED_SETS.read("zrandmember", -2, "6.2.0")
-def zrandmember(db: Database, words: list[bytes]) -> Reply:
+def zrandmember(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return random members."""
     count, with_scores = items.sample_options(words[2:] or [b"1"], b"withscores")
     found = items.sample(db, db.open(SortedSetRows, words[1]), count)
@@ -120,13 +120,13 @@ def zrandmember(db: Database, words: list[bytes]) -> Reply:
 
 
 @SORTED_SETS.read("zcard", 2, "1.2.0", "fast")
-def zcard(db: Database, words: list[bytes]) -> Reply:
+def zcard(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Count the members."""
     return len(db.open(SortedSetRows, words[1]))
 
 
 @SORTED_SETS.read("zcount zlexcount", 4, "2.8.9", "fast")
-def zcount(db: Database, words: list[bytes]) -> Reply:
+def zcount(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Count the members in a range."""
     members = db.open(SortedSetRows, words[1])
     if words[0] == b"zcount":
@@ -136,14 +136,14 @@ def zcount(db: Database, words: list[bytes]) -> Reply:
 
 @SORTED_SETS.read("zrange zrevrange zrangebyscore zrevrangebyscore", -4, "2.2.0")
 @SORTED_SETS.read("zrangebylex zrevrangebylex", -4, "2.8.9")
-def zrange(db: Database, words: list[bytes]) -> Reply:
+def zrange(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the members in a range."""
     wanted = ranges.range_of(words[0], words[2:])
     return _shown(wanted.select(db.open(SortedSetRows, words[1])), with_scores=wanted.with_scores)
 
 
 @SORTED_SETS.write("zrangestore", -5, "6.2.0", "denyoom", keys=TWO_KEYS)
-def zrangestore(db: Database, words: list[bytes]) -> Reply:
+def zrangestore(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Store the members in a range."""
     found = ranges.range_of(words[0], words[3:]).select(db.open(SortedSetRows, words[2]))
     db.charge(items.ITEM_BYTES * len(found))
@@ -151,14 +151,14 @@ def zrangestore(db: Database, words: list[bytes]) -> Reply:
 
 
 @SORTED_SETS.write("zremrangebyrank zremrangebyscore zremrangebylex", 4, "2.8.9")
-def zremrange(db: Database, words: list[bytes]) -> Reply:
+def zremrange(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove the members in a range."""
     members = db.open(SortedSetRows, words[1])
     return members.discard(one.name for one in ranges.range_of(words[0], words[2:]).select(members))
 
 
 @SORTED_SETS.read("zscan", -3, "2.8.0")
-def zscan(db: Database, words: list[bytes]) -> Reply:
+def zscan(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return some of the members with their scores."""
     members = db.open(SortedSetRows, words[1])
     return items.scan(
@@ -170,10 +170,10 @@ def zscan(db: Database, words: list[bytes]) -> Reply:
 
 
 @SORTED_SETS.write("zpopmin zpopmax", -2, "5.0.0", "fast")
-def zpop(db: Database, words: list[bytes]) -> Reply:
+def zpop(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove and return the members with the lowest or the highest scores."""
     if len(words) > 3:
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     count = items.pop_count(words[2]) if words[2:] else 1
     found = db.open(SortedSetRows, words[1]).pop(count, highest=words[0] == b"zpopmax")
     if words[2:] or not found:
@@ -182,7 +182,7 @@ def zpop(db: Database, words: list[bytes]) -> Reply:
 
 
 @SORTED_SETS.write("bzpopmin bzpopmax", -3, "5.0.0", "fast", "blocking", keys=BEFORE_TIMEOUT)
-def blocking_pop(db: Database, words: list[bytes]) -> Reply:
+def blocking_pop(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove and return a member of the first sorted set that has one, or wait for one."""
     timeout_of(words[-1])
     for key in words[1:-1]:
@@ -193,7 +193,7 @@ def blocking_pop(db: Database, words: list[bytes]) -> Reply:
 
 @SORTED_SETS.write("zmpop", -4, "7.0.0", keys=counted_keys(1))
 @SORTED_SETS.write("bzmpop", -5, "7.0.0", "blocking", keys=counted_keys(2))
-def zmpop(db: Database, words: list[bytes]) -> Reply:
+def zmpop(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove and return members of the first sorted set that has any."""
     keys, highest, count = items.multi_pop(words, b"max", b"min")
     for key in keys:
@@ -206,7 +206,7 @@ def zmpop(db: Database, words: list[bytes]) -> Reply:
 
 
 @SORTED_SETS.read("zdiff zinter zunion", -3, "6.2.0", keys=counted_keys(1))
-def combine(db: Database, words: list[bytes]) -> Reply:
+def combine(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the difference, the intersection or the union of sorted sets."""
     found, with_scores = _combined(db, words[0], *_inputs(words, 1))
     return _shown(found, with_scores=with_scores)
@@ -219,13 +219,13 @@ def combine(db: Database, words: list[bytes]) -> Reply:
     "denyoom",
     keys=counted_keys(2, after_target=True),
 )
-def combine_and_store(db: Database, words: list[bytes]) -> Reply:
+def combine_and_store(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Store the difference, the intersection or the union of sorted sets."""
     return _store(db, words[1], _combined(db, words[0], *_inputs(words, 2))[0])
 
 
 @SORTED_SETS.read("zintercard", -3, "7.0.0", keys=counted_keys(1))
-def zintercard(db: Database, words: list[bytes]) -> Reply:
+def zintercard(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Count the members of an intersection."""
     keys, rest = _inputs(words, 1)
     limit = items.intersection_limit(rest)
@@ -234,12 +234,12 @@ def zintercard(db: Database, words: list[bytes]) -> Reply:
 
 def _inputs(words: list[bytes], at: int) -> tuple[list[bytes], list[bytes]]:
     if integer(words[at]) < 1:
-        raise CommandError(f"ERR at least 1 input key is needed for '{words[0].decode()}' command")
+        raise ReplyError(f"ERR at least 1 input key is needed for '{words[0].decode()}' command")
     return split_keys(words, at)
 
 
 def _combined(
-    db: Database, name: bytes, keys: list[bytes], rest: list[bytes]
+    db: RedisDatabase, name: bytes, keys: list[bytes], rest: list[bytes]
 ) -> tuple[list[Item], bool]:
     """Return the ordered result of set algebra, and whether the client wants its scores."""
     weights, aggregate, with_scores = _algebra_options(name, len(keys), rest)
@@ -277,11 +277,11 @@ def _algebra_options(
         elif option == b"withscores" and not name.endswith(b"store"):
             with_scores = True
         else:
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
     return weights, aggregate, with_scores
 
 
-def _weighted(db: Database, key: bytes, weight: float) -> dict[bytes, float]:
+def _weighted(db: RedisDatabase, key: bytes, weight: float) -> dict[bytes, float]:
     """Return the scores of a sorted set, or of a set, whose members count as 1."""
     head = (entry := db.entry(key)) and head_of(entry.value)
     if head and head.kind == "set":

@@ -6,12 +6,12 @@ from collections import Counter
 from typing import Final
 
 from cache.features.redis.arguments import SYNTAX, integer
-from cache.features.redis.data.consumers import GROUP, Group
+from cache.features.redis.data.consumers import GROUP, ConsumerGroup
 from cache.features.redis.data.group import CommandGroup
 from cache.features.redis.data.groups import SECOND_WORD, named_group
 from cache.features.redis.data.streams import ID_MAX, StreamRows, shown, text_of
-from cache.features.redis.database import Database
-from cache.features.redis.replies import CommandError, Reply
+from cache.features.redis.database import RedisDatabase
+from cache.features.redis.replies import Reply, ReplyError
 
 XINFO: Final = CommandGroup("stream")
 
@@ -19,17 +19,17 @@ NO_KEY: Final = "ERR no such key"
 SHOWN_BY_DEFAULT: Final = 10
 
 
-def _stream(db: Database, key: bytes) -> StreamRows:
+def _stream(db: RedisDatabase, key: bytes) -> StreamRows:
     if not (stream := db.open(StreamRows, key)):
-        raise CommandError(NO_KEY)
+        raise ReplyError(NO_KEY)
     return stream
 
 
-def _groups(db: Database, stream: StreamRows) -> dict[bytes, Group]:
-    return {name: Group(db, stream, name) for name, _ in stream.others(GROUP)}
+def _groups(db: RedisDatabase, stream: StreamRows) -> dict[bytes, ConsumerGroup]:
+    return {name: ConsumerGroup(db, stream, name) for name, _ in stream.others(GROUP)}
 
 
-def _position(group: Group) -> dict[bytes, Reply]:
+def _position(group: ConsumerGroup) -> dict[bytes, Reply]:
     return {
         b"last-delivered-id": text_of(group.last_id),
         b"entries-read": group.read_count,
@@ -38,7 +38,7 @@ def _position(group: Group) -> dict[bytes, Reply]:
 
 
 @XINFO.read("xinfo|stream", -3, "5.0.0", keys=SECOND_WORD)
-def info_stream(db: Database, words: list[bytes]) -> Reply:
+def info_stream(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Describe a stream, and with `FULL [COUNT count]` its entries and groups."""
     options, stream = [word.lower() for word in words[3:]], _stream(db, words[2])
     first, last = (stream.between(0, ID_MAX, 1, reverse=way) for way in (False, True))
@@ -56,7 +56,7 @@ def info_stream(db: Database, words: list[bytes]) -> Reply:
             b"last-entry": next(iter(shown(last)), None),
         }
     if options != [b"full"] and options[:-1] != [b"full", b"count"]:
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     count = integer(options[2]) if options[1:] else -1
     limit = SHOWN_BY_DEFAULT if count < 0 else count or None
     entries = stream.between(0, ID_MAX, limit or -1)
@@ -67,7 +67,7 @@ def info_stream(db: Database, words: list[bytes]) -> Reply:
     }
 
 
-def _in_full(name: bytes, group: Group, limit: int | None) -> Reply:
+def _in_full(name: bytes, group: ConsumerGroup, limit: int | None) -> Reply:
     pending = [(text_of(id_), one) for id_, one in group.pending()]
     consumers = group.consumers()
     held: dict[bytes, list[Reply]] = {consumer: [] for consumer in consumers}
@@ -91,7 +91,7 @@ def _in_full(name: bytes, group: Group, limit: int | None) -> Reply:
 
 
 @XINFO.read("xinfo|groups", 3, "5.0.0", keys=SECOND_WORD)
-def info_groups(db: Database, words: list[bytes]) -> Reply:
+def info_groups(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Describe the groups of a stream."""
     return [
         {
@@ -105,7 +105,7 @@ def info_groups(db: Database, words: list[bytes]) -> Reply:
 
 
 @XINFO.read("xinfo|consumers", 4, "5.0.0", keys=SECOND_WORD)
-def info_consumers(db: Database, words: list[bytes]) -> Reply:
+def info_consumers(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Describe the consumers of a group."""
     group = named_group(db, words, NO_KEY)
     counts = Counter(one.consumer for _, one in group.pending())

@@ -13,8 +13,8 @@ from cache.features.collections.rows import CollectionRows
 from cache.features.redis.arguments import SYNTAX, integer
 from cache.features.redis.data.group import CommandGroup, wrong_count
 from cache.features.redis.data.items import GROWS, at_least
-from cache.features.redis.database import Database
-from cache.features.redis.replies import ByProtocol, CommandError, NullArray, Reply
+from cache.features.redis.database import RedisDatabase
+from cache.features.redis.replies import ByProtocol, NullArray, Reply, ReplyError
 from cache.store.items import Item
 
 STREAMS: Final = CommandGroup("stream")
@@ -148,7 +148,7 @@ def text_of(id_: int) -> bytes:
 def id_of(word: bytes, sequence: int = 0) -> int:
     """Parse an id. `sequence` stands for a missing second part."""
     if (found := _ID.fullmatch(word)) is None or max(map(int, found.groups(b"0"))) >= SEQUENCES:
-        raise CommandError(INVALID_ID)
+        raise ReplyError(INVALID_ID)
     return int(found[1]) * SEQUENCES + int(found[2] or sequence)
 
 
@@ -173,18 +173,18 @@ def _trimming(words: list[bytes]) -> tuple[tuple[int | None, int, int | None] | 
     rough_max = 100 * BLOCK if words[1] == b"~" else None
     if len(rest) > 1 and rest[0].lower() == b"limit":
         if rough_max is None:
-            raise CommandError(f"{SYNTAX}, LIMIT cannot be used without the special ~ option")
+            raise ReplyError(f"{SYNTAX}, LIMIT cannot be used without the special ~ option")
         rough_max = at_least(0, rest[1], "ERR The LIMIT argument must be >= 0.") or ID_MAX
         rest = rest[2:]
     if by == b"minid":
         return (None, id_of(threshold), rough_max), rest
     if (length := integer(threshold)) < 0:
-        raise CommandError("ERR The MAXLEN argument must be >= 0.")
+        raise ReplyError("ERR The MAXLEN argument must be >= 0.")
     return (length, 0, rough_max), rest
 
 
 @STREAMS.write("xadd", -5, "5.0.0", *GROWS)
-def xadd(db: Database, words: list[bytes]) -> Reply:
+def xadd(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Add an entry."""
     must_exist = words[2].lower() == b"nomkstream"
     trimming, rest = _trimming(words[2 + must_exist :])
@@ -209,37 +209,37 @@ def _next_id(word: bytes, last: int, wall: float) -> int:
         id_ = id_of(word[:-1] + b"0")
         id_ = last + 1 if id_ // SEQUENCES == (last + 1) // SEQUENCES else id_
     elif not (id_ := id_of(word)):
-        raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
+        raise ReplyError("ERR The ID specified in XADD must be greater than 0-0")
     if not last < id_ <= ID_MAX:
-        raise CommandError(
+        raise ReplyError(
             "ERR The ID specified in XADD is equal or smaller than the target stream top item"
         )
     return id_
 
 
 @STREAMS.write("xtrim", -4, "5.0.0")
-def xtrim(db: Database, words: list[bytes]) -> Reply:
+def xtrim(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove the oldest entries."""
     trimming, rest = _trimming(words[2:])
     if trimming is None or rest:
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     return db.open(StreamRows, words[1]).trim(*trimming)
 
 
 @STREAMS.write("xdel", -3, "5.0.0", "fast")
-def xdel(db: Database, words: list[bytes]) -> Reply:
+def xdel(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove entries."""
     return db.open(StreamRows, words[1]).delete([id_of(word) for word in words[2:]])
 
 
 @STREAMS.read("xlen", 2, "5.0.0", "fast")
-def xlen(db: Database, words: list[bytes]) -> Reply:
+def xlen(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Count the entries."""
     return db.open(StreamRows, words[1]).size()
 
 
 @STREAMS.read("xrange xrevrange", -4, "5.0.0")
-def xrange(db: Database, words: list[bytes]) -> Reply:
+def xrange(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the entries from one id to another."""
     reverse = words[0] == b"xrevrange"
     first, last = (
@@ -247,7 +247,7 @@ def xrange(db: Database, words: list[bytes]) -> Reply:
         bound_of(words[3 - reverse], is_end=True),
     )
     if words[4:] and (len(words) != 6 or words[4].lower() != b"count"):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     count = max(0, integer(words[5])) if words[4:] else -1
     stream = db.open(StreamRows, words[1])
     return (
@@ -273,7 +273,7 @@ def read_options(words: list[bytes]) -> tuple[int, float | None, list[bytes], li
             case b"streams" if not has_group or words[1].lower() == b"group":
                 half, odd = divmod(len(words) - at - 1, 2)
                 if odd:
-                    raise CommandError(
+                    raise ReplyError(
                         "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be"
                         " specified."
                     )
@@ -281,14 +281,14 @@ def read_options(words: list[bytes]) -> tuple[int, float | None, list[bytes], li
             case _:
                 break
         at += 2
-    raise CommandError(SYNTAX)
+    raise ReplyError(SYNTAX)
 
 
 def read_keys(words: list[bytes]) -> list[bytes]:
     """Return the keys of `XREAD` or `XREADGROUP`."""
     try:
         return read_options(words)[2]
-    except CommandError:
+    except ReplyError:
         return []  # The command itself reports it.
 
 
@@ -298,7 +298,7 @@ def by_stream(found: dict[bytes, Reply]) -> Reply:
 
 
 @STREAMS.read("xread", -4, "5.0.0", "blocking", keys=read_keys)
-def xread(db: Database, words: list[bytes]) -> Reply:
+def xread(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the entries after an id, from each of some streams."""
     count, _, keys, ids = read_options(words)
     found: dict[bytes, Reply] = {}
@@ -311,6 +311,6 @@ def xread(db: Database, words: list[bytes]) -> Reply:
 
 
 @STEPS.read("step.last_id", 2, "")
-def last_id(db: Database, words: list[bytes]) -> Reply:
+def last_id(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the id that `$` stands for."""
     return text_of(db.open(StreamRows, words[1]).last_id())

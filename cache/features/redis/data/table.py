@@ -21,8 +21,8 @@ from cache.features.redis.data import (
     whole,
 )
 from cache.features.redis.data.group import CommandGroup, counted_keys
-from cache.features.redis.database import Database
-from cache.features.redis.replies import CommandError, ErrorReply, Reply, SimpleString
+from cache.features.redis.database import RedisDatabase
+from cache.features.redis.replies import ErrorReply, Reply, ReplyError, SimpleString
 
 _SCRIPTS: Final = CommandGroup("scripting")
 _IN_SCRIPTS: Final = CommandGroup("")
@@ -31,16 +31,16 @@ _IN_SCRIPTS: Final = CommandGroup("")
 
 @_SCRIPTS.add("eval evalsha", -3, "2.6.0", "noscript", keys=counted_keys(2))
 @_SCRIPTS.read("eval_ro evalsha_ro", -3, "7.0.0", "noscript", keys=counted_keys(2))
-def eval_(db: Database, words: list[bytes]) -> Reply:
+def eval_(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Run a Lua script.
 
     The port has replaced a digest by its script.
     """
     count = integer(words[2])
     if count < 0:
-        raise CommandError("ERR Number of keys can't be negative")
+        raise ReplyError("ERR Number of keys can't be negative")
     if count > len(words) - 3:
-        raise CommandError("ERR Number of keys can't be greater than number of args")
+        raise ReplyError("ERR Number of keys can't be greater than number of args")
 
     may_write = not (words[0].endswith(b"_ro") or b"no-writes" in lua.flags_of(words[1]))
 
@@ -57,18 +57,18 @@ def eval_(db: Database, words: list[bytes]) -> Reply:
 
 
 @_IN_SCRIPTS.read("time", 1, "")
-def _time(db: Database, words: list[bytes]) -> Reply:
+def _time(db: RedisDatabase, words: list[bytes]) -> Reply:
     return [b"%d" % part for part in divmod(int(db.wall * 1_000_000), 1_000_000)]
 
 
 @_IN_SCRIPTS.read("ping", 1, "")
 @_IN_SCRIPTS.read("echo", 2, "")
-def _echo(db: Database, words: list[bytes]) -> Reply:
+def _echo(db: RedisDatabase, words: list[bytes]) -> Reply:
     return words[1] if len(words) > 1 else SimpleString(b"PONG")
 
 
 @_IN_SCRIPTS.write("publish", 3, "")
-def _publish(db: Database, words: list[bytes]) -> Reply:
+def _publish(db: RedisDatabase, words: list[bytes]) -> Reply:
     db.charge(len(words[1]) + len(words[2]))
     db.published.append((words[1], words[2]))
     return 0
@@ -122,7 +122,7 @@ _ALL: Final = _by_name(
 
 
 def apply(
-    db: Database,
+    db: RedisDatabase,
     words: list[bytes],
     table: Mapping[bytes, RespCommand] = _ALL,
     *,
@@ -132,15 +132,15 @@ def apply(
     try:
         row = find(table, words)
         if row.apply is None:
-            raise CommandError(f"ERR '{row.name}' cannot run in a transaction")
+            raise ReplyError(f"ERR '{row.name}' cannot run in a transaction")
         if not may_write and "readonly" not in row.flags:
-            raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+            raise ReplyError("ERR Write commands are not allowed from read-only scripts.")
         if db.is_full and "write" in row.flags:
             if "denyoom" in row.flags:
                 db.require_room()
             db.is_full = db.is_pipeline
         return row.apply(db, [words[0].lower(), *words[1:]])
-    except CommandError as error:
+    except ReplyError as error:
         return ErrorReply(str(error))
 
 
@@ -153,5 +153,5 @@ def keys_of(words: list[bytes]) -> list[bytes]:
     """Return the keys that a command names. A malformed one has none."""
     try:
         return find(_ALL, words).keys_of(words)
-    except CommandError:
+    except ReplyError:
         return []

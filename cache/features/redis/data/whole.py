@@ -10,7 +10,7 @@ from cache.features.redis.arguments import check_flush, cursor_of, scan_options
 from cache.features.redis.command import NO_KEYS
 from cache.features.redis.data.group import CommandGroup
 from cache.features.redis.data.keys import type_
-from cache.features.redis.database import Database
+from cache.features.redis.database import RedisDatabase
 from cache.features.redis.patterns import matcher
 from cache.features.redis.replies import OK, Reply, SimpleString
 from cache.features.redis.values import from_key
@@ -27,13 +27,13 @@ REMOVAL_BYTES: Final = 31 * KEY_BYTES
 """The same for its removal by a member. That has less time, because it must renew its lease."""
 
 
-def _page(db: Database, after: int, count: int) -> tuple[list[bytes], int | None]:
+def _page(db: RedisDatabase, after: int, count: int) -> tuple[list[bytes], int | None]:
     page, rest = db.rows.keys(db.name, after, count, b"", db.now)
     db.charge(KEY_BYTES * len(page))
     return page, rest
 
 
-def _encoded_keys(db: Database) -> Iterator[bytes]:
+def _encoded_keys(db: RedisDatabase) -> Iterator[bytes]:
     after: int | None = 0
     while after is not None:
         page, after = _page(db, after, PAGE)
@@ -45,19 +45,19 @@ def _names(keys: Iterator[bytes] | list[bytes]) -> list[bytes]:
 
 
 @WHOLE.read("keys", 2, "1.0.0", keys=NO_KEYS)
-def keys(db: Database, words: list[bytes]) -> Reply:
+def keys(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return the keys that match."""
     return [*filter(matcher(words[1]), _names(_encoded_keys(db)))]
 
 
 @WHOLE.read("dbsize", 1, "1.0.0", keys=NO_KEYS)
-def dbsize(db: Database, words: list[bytes]) -> Reply:
+def dbsize(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Count the keys."""
     return db.rows.totals_of(db.name).entries - db.rows.count_expired(db.name, db.now)
 
 
 @WHOLE.read("randomkey", 1, "1.0.0", keys=NO_KEYS)
-def randomkey(db: Database, words: list[bytes]) -> Reply:
+def randomkey(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return some key."""
     random = Random(db.seed())
     near = _names(_page(db, (db.at(random.randbytes(8))[2] & IN_SHARD) << PROBE_BITS, 16)[0])
@@ -65,7 +65,7 @@ def randomkey(db: Database, words: list[bytes]) -> Reply:
 
 
 @WHOLE.read("scan", -2, "2.8.0", keys=NO_KEYS)
-def scan(db: Database, words: list[bytes]) -> Reply:
+def scan(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Return some of the keys. The port can continue at its cursor, too."""
     cursor, options = cursor_of(words[1]), scan_options(words[2:])
     page, rest = ([], None) if cursor >> MAP_SHIFT else _page(db, cursor, min(options.count, PAGE))
@@ -78,7 +78,7 @@ def scan(db: Database, words: list[bytes]) -> Reply:
 
 
 @WHOLE.write("flushdb", -1, "1.0.0", keys=NO_KEYS)
-def flushdb(db: Database, words: list[bytes]) -> Reply:
+def flushdb(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Empty the database."""
     check_flush(words)
     found = list(_encoded_keys(db))

@@ -12,12 +12,12 @@ from cache.features.redis.replies import (
     OK,
     RESP2,
     RESP3,
-    CommandError,
     Reply,
+    ReplyError,
     SimpleString,
     Verbatim,
 )
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 
 SERVER_NAME: Final = b"cachegrid"
 
@@ -39,63 +39,63 @@ LOGIN_FIRST: Final = (
 )
 
 
-def ping(client: Client, words: list[bytes]) -> Reply:
+def ping(client: RedisClient, words: list[bytes]) -> Reply:
     """PING [message]."""
     if len(words) > 2:
-        raise CommandError("ERR wrong number of arguments for 'ping' command")
+        raise ReplyError("ERR wrong number of arguments for 'ping' command")
     if client.protocol == RESP2 and client.is_subscribed:
         return [b"pong", words[1] if len(words) == 2 else b""]
     return words[1] if len(words) == 2 else SimpleString(b"PONG")
 
 
-def echo(client: Client, words: list[bytes]) -> Reply:
+def echo(client: RedisClient, words: list[bytes]) -> Reply:
     """ECHO message."""
     return words[1]
 
 
-def quit_(client: Client, words: list[bytes]) -> Reply:
+def quit_(client: RedisClient, words: list[bytes]) -> Reply:
     """QUIT."""
     client.closing = True
     return OK
 
 
-def reset(client: Client, words: list[bytes]) -> Reply:
+def reset(client: RedisClient, words: list[bytes]) -> Reply:
     """RESET."""
     client.reset()
     return SimpleString(b"RESET")
 
 
-def select(client: Client, words: list[bytes]) -> Reply:
+def select(client: RedisClient, words: list[bytes]) -> Reply:
     """SELECT index."""
     client.select(database_of(words[1]))
     return OK
 
 
-def auth(client: Client, words: list[bytes]) -> Reply:
+def auth(client: RedisClient, words: list[bytes]) -> Reply:
     """AUTH [username] password."""
     if len(words) > 3:
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     if len(words) == 2 and client.shared.config.required_resp_password is None:
-        raise CommandError(NO_PASSWORD)
+        raise ReplyError(NO_PASSWORD)
     user = words[1] if len(words) == 3 else b"default"
     if not client.login(user, words[-1]):
-        raise CommandError(WRONG_PASSWORD)
+        raise ReplyError(WRONG_PASSWORD)
     return OK
 
 
-def hello(client: Client, words: list[bytes]) -> Reply:
+def hello(client: RedisClient, words: list[bytes]) -> Reply:
     """HELLO [version [AUTH username password] [SETNAME name]]."""
     protocol = client.protocol
     if len(words) > 1:
         version = whole_number(words[1])
         if version is None:
-            raise CommandError("ERR Protocol version is not an integer or out of range")
+            raise ReplyError("ERR Protocol version is not an integer or out of range")
         if version not in (RESP2, RESP3):
-            raise CommandError("NOPROTO unsupported protocol version")
+            raise ReplyError("NOPROTO unsupported protocol version")
         protocol = version
     name = _hello_options(client, words[2:])
     if not client.authenticated:
-        raise CommandError(LOGIN_FIRST)
+        raise ReplyError(LOGIN_FIRST)
     client.protocol = protocol
     if name is not None:
         client.name = name
@@ -110,7 +110,7 @@ def hello(client: Client, words: list[bytes]) -> Reply:
     }
 
 
-def _hello_options(client: Client, words: list[bytes]) -> bytes | None:
+def _hello_options(client: RedisClient, words: list[bytes]) -> bytes | None:
     """Authenticate if `AUTH` is given; return the name after `SETNAME`, if any."""
     name = None
     at = 0
@@ -118,49 +118,49 @@ def _hello_options(client: Client, words: list[bytes]) -> bytes | None:
         option, rest = words[at].upper(), len(words) - at - 1
         if option == b"AUTH" and rest >= 2:
             if not client.login(words[at + 1], words[at + 2]):
-                raise CommandError(WRONG_PASSWORD)
+                raise ReplyError(WRONG_PASSWORD)
             at += 3
         elif option == b"SETNAME" and rest >= 1:
             name = _checked_name(words[at + 1])
             at += 2
         else:
             shown = words[at].decode(errors="replace")
-            raise CommandError(f"ERR Syntax error in HELLO option '{shown}'")
+            raise ReplyError(f"ERR Syntax error in HELLO option '{shown}'")
     return name
 
 
 def _checked_name(name: bytes, what: str = "Client names") -> bytes:
     if len(name) > NAME_BYTES_MAX:
-        raise CommandError(f"ERR {what} cannot have over {NAME_BYTES_MAX} bytes.")
+        raise ReplyError(f"ERR {what} cannot have over {NAME_BYTES_MAX} bytes.")
     if not all(33 <= byte <= 126 for byte in name):
-        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
+        raise ReplyError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
 
 
 # -- CLIENT --------------------------------------------------------------------------------------
 
 
-def client_id(client: Client, words: list[bytes]) -> Reply:
+def client_id(client: RedisClient, words: list[bytes]) -> Reply:
     """CLIENT ID."""
     return client.number
 
 
-def client_getname(client: Client, words: list[bytes]) -> Reply:
+def client_getname(client: RedisClient, words: list[bytes]) -> Reply:
     """CLIENT GETNAME."""
     return client.name or None
 
 
-def client_setname(client: Client, words: list[bytes]) -> Reply:
+def client_setname(client: RedisClient, words: list[bytes]) -> Reply:
     """CLIENT SETNAME name."""
     client.name = _checked_name(words[2])
     return OK
 
 
-def client_setinfo(client: Client, words: list[bytes]) -> Reply:
+def client_setinfo(client: RedisClient, words: list[bytes]) -> Reply:
     """CLIENT SETINFO LIB-NAME | LIB-VER value."""
     option = words[2].lower()
     if option not in (b"lib-name", b"lib-ver"):
-        raise CommandError(f"ERR Unrecognized option '{words[2].decode(errors='replace')}'")
+        raise ReplyError(f"ERR Unrecognized option '{words[2].decode(errors='replace')}'")
     _checked_name(words[3], option.decode())
     if option == b"lib-name":
         client.library = words[3]
@@ -169,12 +169,12 @@ def client_setinfo(client: Client, words: list[bytes]) -> Reply:
     return OK
 
 
-def client_info(client: Client, words: list[bytes]) -> Reply:
+def client_info(client: RedisClient, words: list[bytes]) -> Reply:
     """CLIENT INFO."""
     return Verbatim(_described(client))
 
 
-def client_list(client: Client, words: list[bytes]) -> Reply:
+def client_list(client: RedisClient, words: list[bytes]) -> Reply:
     """CLIENT LIST [TYPE type] [ID id…]: the clients of this member."""
     chosen = list(client.shared.clients.values())
     match [words[2].upper(), *words[3:]] if len(words) > 2 else []:
@@ -183,29 +183,29 @@ def client_list(client: Client, words: list[bytes]) -> Reply:
         case [b"TYPE", kind] if kind.lower() in (b"normal", b"pubsub", b"master", b"replica"):
             chosen = [other for other in chosen if _kind(other) == kind.lower()]
         case [b"TYPE", kind]:
-            raise CommandError(f"ERR Unknown client type '{kind.decode(errors='replace')}'")
+            raise ReplyError(f"ERR Unknown client type '{kind.decode(errors='replace')}'")
         case [b"ID", *numbers] if numbers:
             if None in map(whole_number, numbers):
-                raise CommandError("ERR Invalid client ID")
+                raise ReplyError("ERR Invalid client ID")
             wanted = dict.fromkeys(map(whole_number, numbers))
             chosen = [other for other in chosen if other.number in wanted]
         case _:
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
     return Verbatim(b"".join(map(_described, chosen)))
 
 
-def client_switch(client: Client, words: list[bytes]) -> Reply:
+def client_switch(client: RedisClient, words: list[bytes]) -> Reply:
     """CLIENT NO-EVICT | NO-TOUCH ON | OFF: clients are never evicted, and reads touch nothing."""
     if words[2].lower() not in (b"on", b"off"):
-        raise CommandError(SYNTAX)
+        raise ReplyError(SYNTAX)
     return OK
 
 
-def _kind(client: Client) -> bytes:
+def _kind(client: RedisClient) -> bytes:
     return b"pubsub" if client.is_subscribed else b"normal"
 
 
-def _described(client: Client) -> bytes:
+def _described(client: RedisClient) -> bytes:
     now = client.shared.clock.monotonic()
     received, unsent = client.waiting_bytes()
     fields: dict[str, object] = {

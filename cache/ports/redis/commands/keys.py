@@ -10,14 +10,14 @@ from typing import Final
 from cache.features.redis.arguments import DATABASES, check_flush, cursor_of, scan_options
 from cache.features.redis.command import command
 from cache.features.redis.patterns import literal_prefix, matcher
-from cache.features.redis.replies import OK, CommandError, Encoded, Reply
+from cache.features.redis.replies import OK, Encoded, Reply, ReplyError
 from cache.features.redis.values import from_key, to_key
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 from cache.ports.redis.running import run_for_each
 from cache.values.codec import decode_key
 
 
-async def keys(client: Client, words: list[bytes]) -> Reply:
+async def keys(client: RedisClient, words: list[bytes]) -> Reply:
     """KEYS pattern."""
     matches = matcher(words[1])
     prefix = to_key(literal_prefix(words[1]))
@@ -30,13 +30,13 @@ async def keys(client: Client, words: list[bytes]) -> Reply:
             found.append(raw)
             size += len(raw) + 16
             if size > limit:
-                raise CommandError(
+                raise ReplyError(
                     f"ERR the keys are over limits.resp_output_bytes_max={limit}; use SCAN"
                 )
     return found
 
 
-async def scan(client: Client, words: list[bytes]) -> Reply:
+async def scan(client: RedisClient, words: list[bytes]) -> Reply:
     """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]."""
     cursor, options = cursor_of(words[1]), scan_options(words[2:])
     cursor, listed = await _page(client, cursor, options.count)
@@ -52,13 +52,15 @@ async def scan(client: Client, words: list[bytes]) -> Reply:
     return [b"%d" % cursor, [*raws]]
 
 
-async def _page(client: Client, cursor: int, count: int) -> tuple[int, list[str | bytes | int]]:
+async def _page(
+    client: RedisClient, cursor: int, count: int
+) -> tuple[int, list[str | bytes | int]]:
     """Return the next cursor, and at least `count` keys unless there are no more."""
     cursor, found = await client.shared.keyspace.page(client.map.name, cursor, count)
     return cursor, [decode_key(key) for key in found]
 
 
-async def randomkey(client: Client, words: list[bytes]) -> Reply:
+async def randomkey(client: RedisClient, words: list[bytes]) -> Reply:
     """RANDOMKEY; scans from a random cursor to the end, and then from the start."""
     rng = Random(client.shared.counts.commands.value)
     cursor = client.shared.keyspace.cursor_of(client.map.name, rng.randbytes(8))
@@ -71,19 +73,19 @@ async def randomkey(client: Client, words: list[bytes]) -> Reply:
     return None
 
 
-async def dbsize(client: Client, words: list[bytes]) -> Reply:
+async def dbsize(client: RedisClient, words: list[bytes]) -> Reply:
     """DBSIZE."""
     return await client.map.size()
 
 
-async def flushdb(client: Client, words: list[bytes]) -> Reply:
+async def flushdb(client: RedisClient, words: list[bytes]) -> Reply:
     """FLUSHDB [ASYNC | SYNC]."""
     check_flush(words)
     await client.map.clear()
     return OK
 
 
-async def flushall(client: Client, words: list[bytes]) -> Reply:
+async def flushall(client: RedisClient, words: list[bytes]) -> Reply:
     """FLUSHALL [ASYNC | SYNC]. An error in one database does not spare the others."""
     check_flush(words)
     clears = [client.shared.map(database).clear() for database in range(DATABASES)]

@@ -8,50 +8,50 @@ from typing import Final
 
 from cache.features.redis.command import WHILE_SUBSCRIBED, command
 from cache.features.redis.patterns import matcher
-from cache.features.redis.replies import CommandError, Push, Reply, Several
+from cache.features.redis.replies import Push, Reply, ReplyError, Several
 from cache.ports.redis.channels import to_channel, to_topic
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 
 SUBSCRIPTIONS_MAX: Final = 10_000
 """Maximum number of channels and patterns per client."""
 
 
-async def subscribe(client: Client, words: list[bytes]) -> Reply:
+async def subscribe(client: RedisClient, words: list[bytes]) -> Reply:
     """SUBSCRIBE channel…."""
     _check_limits(client, words)
     return await _each(client, b"subscribe", client.shared.channels.subscribe, words[1:])
 
 
-async def psubscribe(client: Client, words: list[bytes]) -> Reply:
+async def psubscribe(client: RedisClient, words: list[bytes]) -> Reply:
     """PSUBSCRIBE pattern…."""
     _check_limits(client, words)
     return await _each(client, b"psubscribe", client.shared.channels.subscribe_pattern, words[1:])
 
 
-async def unsubscribe(client: Client, words: list[bytes]) -> Reply:
+async def unsubscribe(client: RedisClient, words: list[bytes]) -> Reply:
     """UNSUBSCRIBE [channel…]."""
     names = words[1:] or list(client.channels)
     return await _each(client, b"unsubscribe", client.shared.channels.unsubscribe, names)
 
 
-async def punsubscribe(client: Client, words: list[bytes]) -> Reply:
+async def punsubscribe(client: RedisClient, words: list[bytes]) -> Reply:
     """PUNSUBSCRIBE [pattern…]."""
     names = words[1:] or list(client.patterns)
     return await _each(client, b"punsubscribe", client.shared.channels.unsubscribe_pattern, names)
 
 
-def _check_limits(client: Client, words: list[bytes]) -> None:
+def _check_limits(client: RedisClient, words: list[bytes]) -> None:
     for name in words[1:]:
         to_topic(name)
     if client.subscription_count + len(words) - 1 > SUBSCRIPTIONS_MAX:
-        raise CommandError(f"ERR a client listens to {SUBSCRIPTIONS_MAX} channels at most")
+        raise ReplyError(f"ERR a client listens to {SUBSCRIPTIONS_MAX} channels at most")
     client.shared.channels.check_capacity(len(words) - 1)
 
 
 async def _each(
-    client: Client,
+    client: RedisClient,
     kind: bytes,
-    change: Callable[[Client, bytes], Awaitable[None]],
+    change: Callable[[RedisClient, bytes], Awaitable[None]],
     names: list[bytes],
 ) -> Reply:
     """Change the subscriptions one by one, and reply to each change with the new subscription count."""
@@ -62,7 +62,7 @@ async def _each(
     return Several(tuple(responses) or (Push((kind, None, client.subscription_count)),))
 
 
-async def publish(client: Client, words: list[bytes]) -> Reply:
+async def publish(client: RedisClient, words: list[bytes]) -> Reply:
     """PUBLISH channel message; reaches subscribers in the whole cluster."""
     channels = client.shared.channels
     reached = await channels.publish(words[1], words[2])
@@ -70,16 +70,16 @@ async def publish(client: Client, words: list[bytes]) -> Reply:
     return reached
 
 
-async def pubsub_channels(client: Client, words: list[bytes]) -> Reply:
+async def pubsub_channels(client: RedisClient, words: list[bytes]) -> Reply:
     """PUBSUB CHANNELS [pattern]; lists the channels with subscribers in the cluster."""
     if len(words) > 3:
-        raise CommandError("ERR wrong number of arguments for 'pubsub|channels' command")
+        raise ReplyError("ERR wrong number of arguments for 'pubsub|channels' command")
     matches = matcher(words[2] if words[2:] else b"*")
     names = map(to_channel, (await client.shared.channels.counts()).topics)
     return [name for name in names if matches(name)]
 
 
-async def pubsub_numsub(client: Client, words: list[bytes]) -> Reply:
+async def pubsub_numsub(client: RedisClient, words: list[bytes]) -> Reply:
     """PUBSUB NUMSUB [channel…]; replies with pairs of channel and count."""
     counts, counted = (await client.shared.channels.counts()).topics, list[Reply]()
     for name in words[2:]:
@@ -87,7 +87,7 @@ async def pubsub_numsub(client: Client, words: list[bytes]) -> Reply:
     return counted
 
 
-async def pubsub_numpat(client: Client, words: list[bytes]) -> Reply:
+async def pubsub_numpat(client: RedisClient, words: list[bytes]) -> Reply:
     """PUBSUB NUMPAT."""
     return len((await client.shared.channels.counts()).patterns)
 

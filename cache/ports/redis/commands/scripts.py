@@ -7,15 +7,15 @@ from typing import Final
 
 from cache.features.redis import lua
 from cache.features.redis.command import RespCommand, command
-from cache.features.redis.replies import OK, CommandError, Reply
-from cache.ports.redis.client import Client
+from cache.features.redis.replies import OK, Reply, ReplyError
+from cache.ports.redis.client import RedisClient
 
 SCRIPTS_MAX: Final = 1024
 SCRIPT_BYTES_MAX: Final = 128 << 10
 """A port remembers this many scripts of this size. A client sends a forgotten one again."""
 
 
-def with_script(client: Client, row: RespCommand, words: list[bytes]) -> list[bytes]:
+def with_script(client: RedisClient, row: RespCommand, words: list[bytes]) -> list[bytes]:
     """Return the words of a command, with the script in place of its digest."""
     if row.group != "scripting":
         return words
@@ -24,14 +24,14 @@ def with_script(client: Client, row: RespCommand, words: list[bytes]) -> list[by
         return words
     scripts, digest = client.shared.scripts, words[1].lower()
     if digest not in scripts:
-        raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
+        raise ReplyError("NOSCRIPT No matching script. Please use EVAL.")
     scripts[digest] = scripts.pop(digest)
     return [words[0], scripts[digest], *words[2:]]
 
 
-def _remember(client: Client, script: bytes) -> bytes:
+def _remember(client: RedisClient, script: bytes) -> bytes:
     if len(script) > SCRIPT_BYTES_MAX:
-        raise CommandError(f"ERR a script has at most {SCRIPT_BYTES_MAX} bytes; pass data in ARGV")
+        raise ReplyError(f"ERR a script has at most {SCRIPT_BYTES_MAX} bytes; pass data in ARGV")
     scripts, digest = client.shared.scripts, lua.digest(script)
     if digest not in scripts:
         lua.check(script)
@@ -41,20 +41,20 @@ def _remember(client: Client, script: bytes) -> bytes:
     return digest
 
 
-def script_load(client: Client, words: list[bytes]) -> Reply:
+def script_load(client: RedisClient, words: list[bytes]) -> Reply:
     """SCRIPT LOAD script."""
     return _remember(client, words[2])
 
 
-def script_exists(client: Client, words: list[bytes]) -> Reply:
+def script_exists(client: RedisClient, words: list[bytes]) -> Reply:
     """SCRIPT EXISTS digest…."""
     return [int(digest.lower() in client.shared.scripts) for digest in words[2:]]
 
 
-def script_flush(client: Client, words: list[bytes]) -> Reply:
+def script_flush(client: RedisClient, words: list[bytes]) -> Reply:
     """SCRIPT FLUSH [ASYNC | SYNC]."""
     if [word.upper() for word in words[2:]] not in ([], [b"ASYNC"], [b"SYNC"]):
-        raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+        raise ReplyError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
     client.shared.scripts.clear()
     return OK
 

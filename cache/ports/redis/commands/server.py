@@ -11,15 +11,15 @@ from cache.errors import RejectedError
 from cache.features.redis.arguments import DATABASES
 from cache.features.redis.command import command
 from cache.features.redis.patterns import matcher
-from cache.features.redis.replies import OK, CommandError, Reply, Verbatim
+from cache.features.redis.replies import OK, Reply, ReplyError, Verbatim
 from cache.features.topics.plain import TopicCounts
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 from cache.ports.redis.commands.connection import REDIS_VERSION
 
 Fields = dict[str, object]
 
 
-def time(client: Client, words: list[bytes]) -> Reply:
+def time(client: RedisClient, words: list[bytes]) -> Reply:
     """TIME."""
     microseconds = int(client.shared.clock.wall() * 1_000_000)
     return [b"%d" % part for part in divmod(microseconds, 1_000_000)]
@@ -28,7 +28,7 @@ def time(client: Client, words: list[bytes]) -> Reply:
 # -- INFO ----------------------------------------------------------------------------------------
 
 
-async def info(client: Client, words: list[bytes]) -> Reply:
+async def info(client: RedisClient, words: list[bytes]) -> Reply:
     """INFO [section…]."""
     requested = [word.decode(errors="replace").lower() for word in words[1:]]
     wanted = dict.fromkeys(requested or _SECTIONS)
@@ -43,7 +43,7 @@ async def info(client: Client, words: list[bytes]) -> Reply:
     return Verbatim("\r\n".join(sections).encode())
 
 
-async def _server(client: Client) -> Fields:
+async def _server(client: RedisClient) -> Fields:
     stats = client.shared.stats()
     return {
         "redis_version": REDIS_VERSION.decode(),
@@ -59,7 +59,7 @@ async def _server(client: Client) -> Fields:
     }
 
 
-async def _clients(client: Client) -> Fields:
+async def _clients(client: RedisClient) -> Fields:
     clients = client.shared.clients.values()
     return {
         "connected_clients": len(clients),
@@ -69,7 +69,7 @@ async def _clients(client: Client) -> Fields:
     }
 
 
-async def _memory(client: Client) -> Fields:
+async def _memory(client: RedisClient) -> Fields:
     stats = client.shared.stats()
     return {
         "used_memory": stats.bytes,
@@ -79,7 +79,7 @@ async def _memory(client: Client) -> Fields:
     }
 
 
-async def _stats(client: Client) -> Fields:
+async def _stats(client: RedisClient) -> Fields:
     counts, subscribers = client.shared.counts, TopicCounts({}, {})
     reads = [client.shared.keyspace.read_counts(one) for one in client.shared.maps.values()]
     with suppress(RejectedError):  # Operators need the other fields when the cluster is down.
@@ -98,19 +98,19 @@ async def _stats(client: Client) -> Fields:
     }
 
 
-async def _replication(client: Client) -> Fields:
+async def _replication(client: RedisClient) -> Fields:
     return {"role": "master", "connected_slaves": 0}
 
 
-async def _persistence(client: Client) -> Fields:
+async def _persistence(client: RedisClient) -> Fields:
     return {"loading": 0, "aof_enabled": 0}
 
 
-async def _cluster(client: Client) -> Fields:
+async def _cluster(client: RedisClient) -> Fields:
     return {"cluster_enabled": 0}  # Clients need no slots, because every member serves every key.
 
 
-async def _keyspace(client: Client) -> Fields:
+async def _keyspace(client: RedisClient) -> Fields:
     found: Fields = {}
     with suppress(RejectedError):  # Operators need the other sections when the cluster is down.
         for database, one in sorted(client.shared.maps.items()):
@@ -119,7 +119,7 @@ async def _keyspace(client: Client) -> Fields:
     return found
 
 
-_SECTIONS: Final[dict[str, Callable[[Client], Awaitable[Fields]]]] = {
+_SECTIONS: Final[dict[str, Callable[[RedisClient], Awaitable[Fields]]]] = {
     "server": _server,
     "clients": _clients,
     "memory": _memory,
@@ -134,7 +134,7 @@ _SECTIONS: Final[dict[str, Callable[[Client], Awaitable[Fields]]]] = {
 # -- CONFIG --------------------------------------------------------------------------------------
 
 
-def _settings(client: Client) -> dict[bytes, bytes]:
+def _settings(client: RedisClient) -> dict[bytes, bytes]:
     limits, memory = client.shared.config.limits, client.shared.keyspace.memory_bytes_max()
     return {
         b"appendonly": b"no",
@@ -152,7 +152,7 @@ def _settings(client: Client) -> dict[bytes, bytes]:
     }
 
 
-def config_get(client: Client, words: list[bytes]) -> Reply:
+def config_get(client: RedisClient, words: list[bytes]) -> Reply:
     """CONFIG GET pattern…."""
     matchers = [matcher(pattern.lower()) for pattern in words[2:]]
     return {
@@ -162,15 +162,15 @@ def config_get(client: Client, words: list[bytes]) -> Reply:
     }
 
 
-def config_set(client: Client, words: list[bytes]) -> Reply:
+def config_set(client: RedisClient, words: list[bytes]) -> Reply:
     """CONFIG SET name value…; accepts only the current values."""
     if len(words) % 2:
-        raise CommandError("ERR wrong number of arguments for 'config|set' command")
+        raise ReplyError("ERR wrong number of arguments for 'config|set' command")
     settings = _settings(client)
     for name, value in zip(words[2::2], words[3::2], strict=True):
         if settings.get(name.lower()) != value:
             shown = name[:128].decode(errors="replace")
-            raise CommandError(
+            raise ReplyError(
                 f"ERR CONFIG SET cannot change '{shown}'; configure the members instead"
             )
     return OK

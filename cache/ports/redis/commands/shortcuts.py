@@ -15,15 +15,15 @@ from cache.features.redis.data.table import COMMANDS
 from cache.features.redis.operations import PIPELINE_BYTES
 from cache.features.redis.replies import (
     OK,
-    CommandError,
     Encoded,
     NullArray,
     Reply,
+    ReplyError,
     Several,
     encode,
 )
 from cache.features.redis.values import WRONG_TYPE, as_text, text_of, to_key
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 from cache.ports.redis.commands.transactions import run_alone
 from cache.ports.redis.running import run_commands, run_for_each
 from cache.values.durations import DEFAULT
@@ -37,7 +37,7 @@ _WRONG_TYPE: Final = Encoded(f"-{WRONG_TYPE}\r\n".encode())
 _ROWS: Final = {row.name: row for row in COMMANDS}
 
 
-def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
+def get(client: RedisClient, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply]:
     """GET key; takes the map's own path for reads, which often needs no file and no task."""
     value = client.map._read_here(to_key(words[1]), ABSENT)
     if type(value) is bytes:
@@ -45,11 +45,11 @@ def get(client: Client, words: list[bytes]) -> Reply | Coroutine[Any, Any, Reply
     return _get_elsewhere(client, words[1]) if value is UNKNOWN else _shown(value)
 
 
-def get_each(client: Client, commands: Iterable[list[bytes]]) -> list[bytes | int]:
+def get_each(client: RedisClient, commands: Iterable[list[bytes]]) -> list[bytes | int]:
     """Return the encoded replies to the first commands, as long as each is a `GET` with a value at hand."""
     replies: list[bytes | int] = []
     read, protocol, room = client.map._read_here, client.protocol, PIPELINE_BYTES
-    with suppress(CacheError, CommandError):  # That command then runs alone, and reports its error.
+    with suppress(CacheError, ReplyError):  # That command then runs alone, and reports its error.
         for words in commands:
             if len(words) != 2 or words[0].lower() != b"get" or room < 0:
                 break
@@ -60,7 +60,7 @@ def get_each(client: Client, commands: Iterable[list[bytes]]) -> list[bytes | in
     return replies
 
 
-async def _get_elsewhere(client: Client, key: bytes) -> Reply:
+async def _get_elsewhere(client: RedisClient, key: bytes) -> Reply:
     return _shown(await client.map.get(to_key(key), ABSENT))
 
 
@@ -68,7 +68,7 @@ def _shown(value: object) -> Reply:
     return value if type(value) is bytes else None if value is ABSENT else text_of(value)
 
 
-async def set_(client: Client, words: list[bytes]) -> Reply:
+async def set_(client: RedisClient, words: list[bytes]) -> Reply:
     """SET key value [option…]; in a database with a store, a plain one need not load the row."""
     options = set_options(words[3:], client.shared.keyspace.backend.wall()) if words[3:] else PLAIN
     if options != SetOptions(ttl=options.ttl) or (options.ttl is not None and options.ttl <= 0):
@@ -77,7 +77,7 @@ async def set_(client: Client, words: list[bytes]) -> Reply:
     return OK
 
 
-async def mget(client: Client, words: list[bytes]) -> Reply:
+async def mget(client: RedisClient, words: list[bytes]) -> Reply:
     """MGET key…; takes the map's own path for reads if all values are at hand, or there is a store.
 
     Otherwise a write could come between those at hand and the others.
@@ -97,7 +97,7 @@ async def mget(client: Client, words: list[bytes]) -> Reply:
     return [texts.get(key) for key in keys]
 
 
-async def copy(client: Client, words: list[bytes]) -> Reply:
+async def copy(client: RedisClient, words: list[bytes]) -> Reply:
     """COPY source destination [DB index] [REPLACE]; takes two steps to another database, or with a store."""
     (database, replaces), (source, target) = copy_options(words[3:]), words[1:3]
     if database in (None, client.database) and not await client.shared.keyspace.has_store(
@@ -118,7 +118,7 @@ def _content(bulk: Encoded) -> bytes:
     return bulk.data.partition(b"\n")[2][:-2]
 
 
-async def xread(client: Client, words: list[bytes]) -> Reply:
+async def xread(client: RedisClient, words: list[bytes]) -> Reply:
     """XREAD [COUNT count] [BLOCK milliseconds] STREAMS key… id…; `$` keeps its meaning during the wait."""
     _, seconds, keys, ids = streams.read_options(words)
     if seconds is None:
@@ -130,19 +130,21 @@ async def xread(client: Client, words: list[bytes]) -> Reply:
     return await _block(client, _ROWS["xread"], words[: -len(ids)] + ids, seconds)
 
 
-async def xreadgroup(client: Client, words: list[bytes]) -> Reply:
+async def xreadgroup(client: RedisClient, words: list[bytes]) -> Reply:
     """XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key… id…."""
     if (seconds := streams.read_options(words)[1]) is None:
         return await run_alone(client, _ROWS["xreadgroup"], words)
     return await _block(client, _ROWS["xreadgroup"], words, seconds)
 
 
-async def pop(row: RespCommand, client: Client, words: list[bytes]) -> Reply:
+async def pop(row: RespCommand, client: RedisClient, words: list[bytes]) -> Reply:
     """BLPOP and the like."""
     return await _block(client, row, words, timeout_of(words[1 if "mpop" in row.name else -1]))
 
 
-async def _block(client: Client, row: RespCommand, words: list[bytes], seconds: float) -> Reply:
+async def _block(
+    client: RedisClient, row: RespCommand, words: list[bytes], seconds: float
+) -> Reply:
     """Run a command again after each signal of its keys, until it gives something or the time is up."""
     keyspace = client.shared.keyspace
     backend, places = keyspace.backend, [keyspace.at(client.map, key) for key in row.keys_of(words)]
@@ -167,7 +169,7 @@ async def _block(client: Client, row: RespCommand, words: list[bytes], seconds: 
             return Several(())
 
 
-async def _look_again(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+async def _look_again(client: RedisClient, row: RespCommand, words: list[bytes]) -> Reply:
     """Run a command that has waited. A key that got another type meanwhile counts as empty."""
     if (reply := await run_alone(client, row, words)) != _WRONG_TYPE:
         return reply

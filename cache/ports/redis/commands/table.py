@@ -10,8 +10,8 @@ from cache.features.redis.arguments import SYNTAX
 from cache.features.redis.command import RespCommand, command
 from cache.features.redis.data import table as data
 from cache.features.redis.patterns import matcher
-from cache.features.redis.replies import CommandError, Reply
-from cache.ports.redis.client import Client
+from cache.features.redis.replies import Reply, ReplyError
+from cache.ports.redis.client import RedisClient
 from cache.ports.redis.commands import (
     connection,
     keys,
@@ -25,12 +25,12 @@ INFO_NAMES_MAX: Final = 1024
 """Maximum number of names in one `COMMAND INFO`. Each description takes up to 6 KB to build."""
 
 
-def command_all(client: Client, words: list[bytes]) -> Reply:
+def command_all(client: RedisClient, words: list[bytes]) -> Reply:
     """COMMAND."""
     return [one.row() for one in TABLE.values()]
 
 
-def command_count(client: Client, words: list[bytes]) -> Reply:
+def command_count(client: RedisClient, words: list[bytes]) -> Reply:
     """COMMAND COUNT."""
     return len(TABLE)
 
@@ -42,21 +42,21 @@ def _find(name: bytes) -> RespCommand | None:
     return found if found is None or not second else found.subcommands.get(second)
 
 
-def command_info(client: Client, words: list[bytes]) -> Reply:
+def command_info(client: RedisClient, words: list[bytes]) -> Reply:
     """COMMAND INFO [name…]."""
     names = words[2:] or list(TABLE)
     if len(names) > INFO_NAMES_MAX:
-        raise CommandError(f"ERR COMMAND INFO accepts at most {INFO_NAMES_MAX} names")
+        raise ReplyError(f"ERR COMMAND INFO accepts at most {INFO_NAMES_MAX} names")
     return [None if (one := _find(name)) is None else one.row() for name in names]
 
 
-def command_docs(client: Client, words: list[bytes]) -> Reply:
+def command_docs(client: RedisClient, words: list[bytes]) -> Reply:
     """COMMAND DOCS [name…]."""
     found = [_find(name) for name in words[2:] or list(TABLE)]
     return {one.name.encode(): one.documentation() for one in found if one is not None}
 
 
-def command_list(client: Client, words: list[bytes]) -> Reply:
+def command_list(client: RedisClient, words: list[bytes]) -> Reply:
     """COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]."""
     rows = [row for one in TABLE.values() for row in (one, *one.subcommands.values())]
     match [word.lower() for word in words[2:]]:
@@ -71,7 +71,7 @@ def command_list(client: Client, words: list[bytes]) -> Reply:
             matches = matcher(pattern)
             rows = [row for row in rows if matches(row.name.encode())]
         case _:
-            raise CommandError(SYNTAX)
+            raise ReplyError(SYNTAX)
     return [row.name.encode() for row in rows]
 
 

@@ -13,18 +13,18 @@ from cache.features.redis.data.keys import ONE_DATABASE
 from cache.features.redis.data.table import ON_ALL_KEYS
 from cache.features.redis.replies import (
     OK,
-    CommandError,
     ErrorReply,
     NullArray,
     Reply,
+    ReplyError,
     SimpleString,
     size_bytes,
 )
-from cache.ports.redis.client import Client
+from cache.ports.redis.client import RedisClient
 from cache.ports.redis.commands import scripts
 from cache.ports.redis.parser import ARGUMENT_OVERHEAD
 from cache.ports.redis.running import run_commands, run_for_each
-from cache.ports.redis.transaction import Transaction
+from cache.ports.redis.transaction import ClientTransaction
 
 KEYS_MAX: Final = 8192
 """Keys that a transaction may name in a cluster. Their owner must not be busy for the length of its lease."""
@@ -55,32 +55,32 @@ _WITHOUT_KEYS: Final = frozenset(
 """The commands without keys that a transaction may contain. They run after the commit."""
 
 
-def multi(client: Client, words: list[bytes]) -> Reply:
+def multi(client: RedisClient, words: list[bytes]) -> Reply:
     """MULTI."""
     if client.transaction.is_open:
-        raise CommandError("ERR MULTI calls can not be nested")
+        raise ReplyError("ERR MULTI calls can not be nested")
     client.transaction.is_open = True
     return OK
 
 
-def discard(client: Client, words: list[bytes]) -> Reply:
+def discard(client: RedisClient, words: list[bytes]) -> Reply:
     """DISCARD."""
     if not client.transaction.is_open:
-        raise CommandError("ERR DISCARD without MULTI")
+        raise ReplyError("ERR DISCARD without MULTI")
     return unwatch(client, words)
 
 
-def unwatch(client: Client, words: list[bytes]) -> Reply:
+def unwatch(client: RedisClient, words: list[bytes]) -> Reply:
     """UNWATCH."""
-    client.transaction = Transaction()
+    client.transaction = ClientTransaction()
     return OK
 
 
-async def watch(client: Client, words: list[bytes]) -> Reply:
+async def watch(client: RedisClient, words: list[bytes]) -> Reply:
     """WATCH key…. After a failure `EXEC` runs nothing, because the client may have sent it already."""
     transaction = client.transaction
     if transaction.is_open:
-        raise CommandError("ERR WATCH inside MULTI is not allowed")
+        raise ReplyError("ERR WATCH inside MULTI is not allowed")
     try:
         _count(client, transaction, words)
         _check_key_count(client, len(transaction.watched) + len(words) - 1)
@@ -89,12 +89,12 @@ async def watch(client: Client, words: list[bytes]) -> Reply:
             assert isinstance(version, int), "the step returns a number"
             transaction.watched.setdefault((client.database, raw), version)
     except Exception:
-        client.transaction = Transaction(is_rejected=True)
+        client.transaction = ClientTransaction(is_rejected=True)
         raise
     return OK
 
 
-def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+def enqueue(client: RedisClient, row: RespCommand, words: list[bytes]) -> Reply:
     """Add a command to the client's transaction.
 
     Raises:
@@ -103,15 +103,13 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
     if not (transaction := client.transaction).is_rejected:
         row = ON_ALL_KEYS.get(words[0].lower(), row)
         if row.apply is None and row.name.partition("|")[0] not in _WITHOUT_KEYS:
-            raise CommandError(
-                f"ERR '{row.name}' cannot be in a transaction; send it outside MULTI"
-            )
+            raise ReplyError(f"ERR '{row.name}' cannot be in a transaction; send it outside MULTI")
         if _names_database(row, words):
-            raise CommandError(ONE_DATABASE)
+            raise ReplyError(ONE_DATABASE)
         _count(client, transaction, words)
         try:
             words = scripts.with_script(client, row, words)
-        except CommandError as error:  # As in Redis, the other commands run.
+        except ReplyError as error:  # As in Redis, the other commands run.
             transaction.commands.append(ErrorReply(str(error)))
             return QUEUED
         transaction.size_bytes += len(words[1]) if row.group == "scripting" else 0
@@ -123,21 +121,21 @@ def enqueue(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
     return QUEUED
 
 
-async def exec_(client: Client, words: list[bytes]) -> Reply:
+async def exec_(client: RedisClient, words: list[bytes]) -> Reply:
     """EXEC."""
     transaction = client.transaction
     if not transaction.is_open:
-        raise CommandError("ERR EXEC without MULTI")
+        raise ReplyError("ERR EXEC without MULTI")
     try:
         if transaction.is_rejected:
-            raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+            raise ReplyError("EXECABORT Transaction discarded because of previous errors.")
         replies = await _run(client, transaction)
     finally:
-        client.transaction = Transaction()
+        client.transaction = ClientTransaction()
     return NullArray() if replies is None else replies
 
 
-async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+async def run_alone(client: RedisClient, row: RespCommand, words: list[bytes]) -> Reply:
     """Run one command on rows, as a transaction of its own."""
     keys = row.keys_of(words)
     _check_key_count(client, len(keys))
@@ -148,10 +146,10 @@ async def run_alone(client: Client, row: RespCommand, words: list[bytes]) -> Rep
     return replies[0]
 
 
-async def _run_divided(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+async def _run_divided(client: RedisClient, row: RespCommand, words: list[bytes]) -> Reply:
     step, replies = row.keys[2], list[Any]()  # Any: counts, or `OK`
     if (len(words) - 1) % step:
-        raise CommandError(f"ERR wrong number of arguments for '{row.name}' command")
+        raise ReplyError(f"ERR wrong number of arguments for '{row.name}' command")
     for first in range(1, len(words), step):
         try:
             replies.append(await run_alone(client, row, [words[0], *words[first : first + step]]))
@@ -169,28 +167,28 @@ def _names_database(row: RespCommand, words: list[bytes]) -> bool:
     return row.name == "copy" and b"DB" in map(bytes.upper, words[3:])
 
 
-def _count(client: Client, transaction: Transaction, words: list[bytes]) -> None:
+def _count(client: RedisClient, transaction: ClientTransaction, words: list[bytes]) -> None:
     transaction.word_count += len(words)
     transaction.size_bytes += sum(map(len, words)) + ARGUMENT_OVERHEAD * len(words)
     limit = client.limits.request_bytes_max
     if transaction.word_count > WORDS_MAX or transaction.size_bytes > limit:
-        raise CommandError(
+        raise ReplyError(
             f"ERR the transaction is over {WORDS_MAX} words or limits.resp_query_bytes_max={limit}; split it"
         )
 
 
-def _check_key_count(client: Client, count: int) -> None:
+def _check_key_count(client: RedisClient, count: int) -> None:
     if count > KEYS_MAX and client.shared.keyspace.is_replicated:
-        raise CommandError(f"ERR on several hosts, a request may name {KEYS_MAX} keys; split it")
+        raise ReplyError(f"ERR on several hosts, a request may name {KEYS_MAX} keys; split it")
 
 
 # -- running -------------------------------------------------------------------------------------
 
 
-async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
+async def _run(client: RedisClient, transaction: ClientTransaction) -> list[Reply] | None:
     """Return the replies of a transaction, or None if a watched key has changed."""
     if any(database != client.database for database, _ in transaction.watched):
-        raise CommandError("ERR not applied: a transaction has one database; SELECT before WATCH")
+        raise ReplyError("ERR not applied: a transaction has one database; SELECT before WATCH")
     client.charge(len(transaction.commands))
     watched = {raw: version for (_, raw), version in transaction.watched.items()}
     on_rows: list[Reply] | None = []
@@ -208,12 +206,12 @@ async def _run(client: Client, transaction: Transaction) -> list[Reply] | None:
     return replies
 
 
-async def _run_without_keys(client: Client, row: RespCommand, words: list[bytes]) -> Reply:
+async def _run_without_keys(client: RedisClient, row: RespCommand, words: list[bytes]) -> Reply:
     assert row.handler is not None
     await asyncio.sleep(0)  # The previous `PUBLISH` may have served many subscribers.
     try:
         return await _finish(row.handler(client, words))
-    except CommandError as error:
+    except ReplyError as error:
         return ErrorReply(str(error))
     except IndeterminateError:
         raise
@@ -221,7 +219,7 @@ async def _run_without_keys(client: Client, row: RespCommand, words: list[bytes]
         return ErrorReply(f"ERR {error}")
 
 
-def _check_reply(client: Client, size: int) -> None:
+def _check_reply(client: RedisClient, size: int) -> None:
     if size > (limit := client.shared.config.limits.resp_output_bytes_max):
         raise IndeterminateError(f"the replies are over limits.resp_output_bytes_max={limit}")
 

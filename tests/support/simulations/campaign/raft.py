@@ -14,7 +14,7 @@ from typing import Final
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.changes import everyone
 from cache.cluster.raft.outputs import Persisted, Propose, Reason
-from cache.cluster.raft.sessions import Applied
+from cache.cluster.raft.sessions import AppliedEntry
 from cache.cluster.raft.status import bootstrap
 from tests.support.simulations.campaign.result import Result
 from tests.support.simulations.campaign.schedule import Schedule
@@ -95,8 +95,8 @@ def _check_liveness(world: World) -> None:
     done: list[int] = []
     end = world.time + LIVENESS_BOUND
 
-    def answer(result: Applied | Reason | int, place: int) -> None:
-        if isinstance(result, Applied):
+    def answer(result: AppliedEntry | Reason | int, place: int) -> None:
+        if isinstance(result, AppliedEntry):
             done.append(place)
 
     while world.time < end and not _is_whole(world, done):

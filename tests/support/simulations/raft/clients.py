@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from cache.cluster.raft.messages import Kind
-from cache.cluster.raft.outputs import Cancel, Propose, ReadIndex, Reason, Role
-from cache.cluster.raft.sessions import Applied, Effect
+from cache.cluster.raft.messages import EntryKind
+from cache.cluster.raft.outputs import CancelRequest, Propose, ReadIndex, Reason, Role
+from cache.cluster.raft.sessions import AppliedEntry, Effect
 from tests.support.simulations.raft.world import Host, World
 
 PATIENCE: Final = 0.6
@@ -57,7 +57,7 @@ class Client:
         lease = self._rng.random() < 0.5
         world = self._world
 
-        def answer(result: Applied | Reason | int, place: int) -> None:
+        def answer(result: AppliedEntry | Reason | int, place: int) -> None:
             if isinstance(result, Reason):
                 world.counts["reads failed"] += 1
             else:
@@ -79,7 +79,7 @@ class Client:
             self._sequence += 1
             command = f"x={self._name}.{self._number}".encode()
 
-        def answer(result: Applied | Reason | int, place: int) -> None:
+        def answer(result: AppliedEntry | Reason | int, place: int) -> None:
             self._answered(command, result, place)
             self._wait()
 
@@ -95,14 +95,14 @@ class Client:
         host.post(event)
         return self._give_up_later(host, request)
 
-    def _answered(self, command: bytes, result: Applied | Reason | int, place: int) -> None:
+    def _answered(self, command: bytes, result: AppliedEntry | Reason | int, place: int) -> None:
         counts, checks = self._world.counts, self._world.checks
         first, self._retry = self._retry is None, None
         match result:
-            case Applied(effect=Effect.SESSION_UNKNOWN):
+            case AppliedEntry(effect=Effect.SESSION_UNKNOWN):
                 self._session = 0
                 counts["sessions lost"] += 1
-            case Applied(effect=effect):
+            case AppliedEntry(effect=effect):
                 counts[f"writes {effect.value}"] += 1
                 checks.answered = max(checks.answered, place)
             case Reason.LOST:
@@ -116,20 +116,20 @@ class Client:
                     self._retry = command
 
     def _open(self, host: Host) -> None:
-        def answer(result: Applied | Reason | int, place: int) -> None:
-            if isinstance(result, Applied) and result.effect is Effect.APPLIED:
+        def answer(result: AppliedEntry | Reason | int, place: int) -> None:
+            if isinstance(result, AppliedEntry) and result.effect is Effect.APPLIED:
                 self._session, self._sequence = int(result.response), 0
             self._wait()
 
         request = host.ask(answer)
-        host.post(Propose(request=request, kind=Kind.OPEN_SESSION, data=b"30"))
+        host.post(Propose(request=request, kind=EntryKind.OPEN_SESSION, data=b"30"))
         self._give_up_later(host, request)
 
     def _give_up_later(self, host: Host, request: int) -> None:
         def give_up() -> None:
             answer = host.answers.pop(request, None)
             if answer is not None:
-                host.post(Cancel(request))
+                host.post(CancelRequest(request))
                 answer(Reason.LOST, 0)
 
         self._world.later(PATIENCE, give_up)

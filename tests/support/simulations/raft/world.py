@@ -17,9 +17,8 @@ from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.consensus import Consensus
 from cache.cluster.raft.messages import AnyMessage, GroupId, ReplicaId, decode_message, encode
 from cache.cluster.raft.outputs import (
-    Apply,
+    ApplyEntries,
     Event,
-    Failed,
     MakeSnapshot,
     Output,
     Persist,
@@ -27,18 +26,19 @@ from cache.cluster.raft.outputs import (
     ReadReady,
     Reason,
     Received,
-    Restore,
+    RequestFailed,
+    RestoreSnapshot,
     Role,
     RoleChanged,
-    Send,
+    SendMessage,
     SnapshotMade,
 )
-from cache.cluster.raft.sessions import Applied, AppliedState
+from cache.cluster.raft.sessions import AppliedEntry, AppliedState
 from tests.support.simulations.raft.checks import DIGEST_INTERVAL, Checks
 from tests.support.simulations.raft.parts import Disk, Registers
 
 GROUP: Final = GroupId("g")
-Answer = Callable[[Applied | Reason | int, int], None]
+Answer = Callable[[AppliedEntry | Reason | int, int], None]
 """Called with the result, the reason or (for a read) 0, and the index applied then."""
 
 
@@ -192,11 +192,11 @@ class Host:
 
     def _perform(self, output: Output) -> None:
         match output:
-            case Send(to, message):
+            case SendMessage(to, message):
                 self._world.send(self.name, to, message)
-            case Apply():
+            case ApplyEntries():
                 self._apply(output)
-            case Restore(snapshot):
+            case RestoreSnapshot(snapshot):
                 self.state.restore(snapshot.data)
                 self._world.checks.state(self.name, self.state.index, snapshot.data)
                 self._world.counts["restored"] += 1
@@ -204,7 +204,7 @@ class Host:
                 self.post(SnapshotMade(index, self.state.snapshot()))
             case ReadReady(request):
                 self._answer(request, 0)
-            case Failed(request, reason):
+            case RequestFailed(request, reason):
                 self._answer(request, reason)
             case RoleChanged(Role.LEADER, term, _):
                 self._world.counts["leaders"] += 1
@@ -213,7 +213,7 @@ class Host:
             case _:
                 pass
 
-    def _apply(self, output: Apply) -> None:
+    def _apply(self, output: ApplyEntries) -> None:
         checks = self._world.checks
         for entry in output.entries:
             checks.applied(self.name, entry)
@@ -223,7 +223,7 @@ class Host:
             if entry.index in output.requests:
                 self._answer(output.requests[entry.index], applied)
 
-    def _answer(self, request: int, result: Applied | Reason | int) -> None:
+    def _answer(self, request: int, result: AppliedEntry | Reason | int) -> None:
         answer = self.answers.pop(request, None)
         if answer is not None:
             answer(result, self.state.index)

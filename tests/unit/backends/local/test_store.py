@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.backends.local.eviction import POLICIES, Lru
-from cache.backends.local.store import STALE_MIN, Store, key_bytes
+from cache.backends.local.store import STALE_MIN, EntryTable, key_bytes
 from cache.errors import CodecError
 from cache.values.keys import Key
 
@@ -24,8 +24,8 @@ def make(
     max_bytes: int | None = None,
     max_idle: float | None = None,
     jitter: float = 0.0,
-) -> Store[object]:
-    return Store(
+) -> EntryTable[object]:
+    return EntryTable(
         POLICIES[policy](),
         rng=Random(3),
         max_entries=max_entries,
@@ -35,7 +35,7 @@ def make(
     )
 
 
-def put(store: Store[object], key: Key, *, now: float = 0.0, ttl: float | None = None) -> None:
+def put(store: EntryTable[object], key: Key, *, now: float = 0.0, ttl: float | None = None) -> None:
     store.put(key, "v", expires_at=store.expires_at(ttl, now), now=now, value_bytes=1)
 
 
@@ -207,7 +207,7 @@ class Twin:
 
 
 def step(
-    store: Store[object], name: str, key: int, expires_at: float, now: float, value: object
+    store: EntryTable[object], name: str, key: int, expires_at: float, now: float, value: object
 ) -> object:
     match name:
         case "put":
@@ -265,7 +265,9 @@ def test_a_bounded_lru_store_is_its_twin(
     steps: list[tuple[str, int, int]], max_entries: int, max_bytes: int
 ) -> None:
     """The twin is a list of (key, bytes), oldest first."""
-    store: Store[object] = Store(Lru(), rng=Random(0), max_entries=max_entries, max_bytes=max_bytes)
+    store: EntryTable[object] = EntryTable(
+        Lru(), rng=Random(0), max_entries=max_entries, max_bytes=max_bytes
+    )
     twin: list[tuple[int, int]] = []
     for name, key, size in steps:
         if name == "put" and size + 1 > max_bytes:

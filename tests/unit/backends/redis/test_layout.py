@@ -16,8 +16,8 @@ from cache.backends.redis.layout import (
     KEY_BYTES_MAX,
     SLOTS,
     TTL_MS_MAX,
-    Layout,
-    Values,
+    KeyLayout,
+    RedisValues,
     key_of,
     milliseconds,
     name_of,
@@ -66,7 +66,7 @@ def test_slots_are_those_of_redis(name: bytes, slot: int | None) -> None:
 
 def test_every_record_of_a_bucket_has_its_slot() -> None:
     """Scripts stay in one."""
-    layout = Layout("shop", is_spread=True)
+    layout = KeyLayout("shop", is_spread=True)
 
     for base, slot in zip(layout.bases, layout.slots, strict=True):
         assert {slot} == {
@@ -79,18 +79,18 @@ def test_every_record_of_a_bucket_has_its_slot() -> None:
 def test_a_layout_finds_its_keys_again(key: str | bytes | int) -> None:
     """On one server and on a cluster; another cache's are not its own."""
     for is_spread in (False, True):
-        layout = Layout("shop", is_spread=is_spread)
+        layout = KeyLayout("shop", is_spread=is_spread)
         bucket = layout.bucket_of(name := name_of(encode_key(key)))
 
         assert key == layout.key_of(layout.bases[bucket] + name)
-        assert Layout("shops", is_spread=is_spread).key_of(layout.bases[bucket] + name) is None
+        assert KeyLayout("shops", is_spread=is_spread).key_of(layout.bases[bucket] + name) is None
 
 
 def test_a_pattern_takes_special_characters_as_they_are() -> None:
     """A prefix is no pattern."""
-    assert Layout("a*b", is_spread=False).pattern("c?[d]") == rb"a\*b:*c\?\[d\]*"
+    assert KeyLayout("a*b", is_spread=False).pattern("c?[d]") == rb"a\*b:*c\?\[d\]*"
     assert fnmatch.fnmatchcase(
-        "shop:{25}user:7", Layout("shop", is_spread=True).pattern("user:").decode()
+        "shop:{25}user:7", KeyLayout("shop", is_spread=True).pattern("user:").decode()
     )
 
 
@@ -98,9 +98,9 @@ def test_a_pattern_takes_special_characters_as_they_are() -> None:
 def test_what_is_no_prefix_is_refused(prefix: str) -> None:
     """It names the option."""
     with pytest.raises(ConfigError, match="prefix="):
-        Layout(prefix, is_spread=False)
+        KeyLayout(prefix, is_spread=False)
     with pytest.raises(ConfigError, match="braces"):
-        Layout("{a}", is_spread=True)
+        KeyLayout("{a}", is_spread=True)
 
 
 class Size(enum.IntEnum):
@@ -109,7 +109,7 @@ class Size(enum.IntEnum):
 
 def test_whole_numbers_are_digits_with_any_serializer() -> None:
     """So that the server counts; what is beyond 64 bits or no plain number is not."""
-    plain, pickled = Values(None, "m"), Values(SignedPickle(secrets.token_bytes(32)), "m")
+    plain, pickled = RedisValues(None, "m"), RedisValues(SignedPickle(secrets.token_bytes(32)), "m")
 
     for values in (plain, pickled):
         assert b"-42" == values.encode(-42)
@@ -133,12 +133,12 @@ class Json:
 
 def test_what_a_serializer_makes_may_begin_with_anything() -> None:
     """The bytes may even begin with digits. A reader without the serializer gets `CodecError`."""
-    values = Values(Json(), "m")
+    values = RedisValues(Json(), "m")
     encoded = with_tags(values.encode("7"), ["t"])
 
     assert values.decode(encoded) == "7"
     with pytest.raises(CodecError, match="only the serializer"):
-        Values(None, "m").decode(encoded)
+        RedisValues(None, "m").decode(encoded)
 
 
 @pytest.mark.parametrize(

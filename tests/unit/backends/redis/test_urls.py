@@ -7,36 +7,40 @@ import sys
 import pytest
 
 import cache
-from cache.backends.redis.target import Place, Target
+from cache.backends.redis.target import RedisTarget, ServerAddress
 from cache.errors import ConfigError
 
 SECRET = "correct horse battery"
 
 
-def target_of(url: str) -> Target:
+def target_of(url: str) -> RedisTarget:
     return cache.open(url)._opening.target
 
 
 @pytest.mark.parametrize(
     ("url", "places", "login"),
     [
-        ("redis://h", [Place("h", 6379)], {}),
-        ("redis://[::1]:7/3?prefix=p", [Place("::1", 7)], {"db": 3}),
-        ("valkey://h:7?db=2", [Place("h", 7)], {"db": 2}),
-        ("redis+unix:///tmp/a%20b.sock", [Place("/tmp/a b.sock", None)], {}),
-        ("redis+cluster://a:1,b", [Place("a", 1), Place("b", 6379)], {}),
-        ("redis+sentinel://a:1,b/main/2", [Place("a", 1), Place("b", 26379)], {"db": 2}),
-        (f"valkey+sentinel://a/main?sentinel_secret={SECRET}", [Place("a", 26379)], {}),
-        (f"redis://h?secret={SECRET}", [Place("h", 6379)], {"password": SECRET}),
+        ("redis://h", [ServerAddress("h", 6379)], {}),
+        ("redis://[::1]:7/3?prefix=p", [ServerAddress("::1", 7)], {"db": 3}),
+        ("valkey://h:7?db=2", [ServerAddress("h", 7)], {"db": 2}),
+        ("redis+unix:///tmp/a%20b.sock", [ServerAddress("/tmp/a b.sock", None)], {}),
+        ("redis+cluster://a:1,b", [ServerAddress("a", 1), ServerAddress("b", 6379)], {}),
+        (
+            "redis+sentinel://a:1,b/main/2",
+            [ServerAddress("a", 1), ServerAddress("b", 26379)],
+            {"db": 2},
+        ),
+        (f"valkey+sentinel://a/main?sentinel_secret={SECRET}", [ServerAddress("a", 26379)], {}),
+        (f"redis://h?secret={SECRET}", [ServerAddress("h", 6379)], {"password": SECRET}),
         (
             f"redis://h?secret={SECRET}&username=u",
-            [Place("h", 6379)],
+            [ServerAddress("h", 6379)],
             {"username": "u", "password": SECRET},
         ),
     ],
 )
 def test_a_url_says_where_servers_are(
-    url: str, places: list[Place], login: dict[str, object]
+    url: str, places: list[ServerAddress], login: dict[str, object]
 ) -> None:
     """Nothing is started, and no secret is shown."""
     target = target_of(url)

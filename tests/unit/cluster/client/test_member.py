@@ -12,13 +12,13 @@ import pytest
 
 from cache.cluster import Node
 from cache.cluster.client.client import ClusterClient
-from cache.cluster.client.member import RemoteMember, unpack
 from cache.cluster.client.messages import Called, CallMap, Drain, Inspect, Inspected
+from cache.cluster.client.remote_member import RemoteMember, unpack
 from cache.cluster.config import ClusterConfig
 from cache.cluster.ids import Address, MemberId
-from cache.cluster.transport.rpc import Peer, RpcEndpoint
-from cache.cluster.transport.sockets import SocketTransport
-from cache.cluster.wire.registry import Reply
+from cache.cluster.net.messages import Reply
+from cache.cluster.net.rpc import Peer, RpcEndpoint
+from cache.cluster.net.sockets import SocketTransport
 from cache.errors import (
     ClosedError,
     CodecError,

@@ -37,8 +37,8 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
+from cache.cluster.membership.packets import MemberUpdate, Packet, PacketCodec, Part
 from cache.cluster.membership.swim import Swim
-from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
 
 PACKET_LATENCY: Final = 0.0005
 """Seconds at least; up to twice that."""
@@ -320,7 +320,7 @@ class World:
         lag = to_tenths(host.member.lag)
         packet = Packet(sender=host.member.id, parts=parts, lag_tenths=lag)
         if self._weigh:
-            host.bytes_sent += len(self._codec.seal(packet))
+            host.bytes_sent += len(self._codec.sign(packet))
             host.packets_sent += 1
         other = self._reachable(host, to)
         if other is not None and self.rng.random() >= self.loss:

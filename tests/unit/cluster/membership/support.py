@@ -21,8 +21,8 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
+from cache.cluster.membership.packets import MemberUpdate, Packet, PacketCodec, Part
 from cache.cluster.membership.swim import Swim
-from cache.cluster.wire.packets import MemberUpdate, Packet, PacketCodec, Part
 
 CODEC: Final = PacketCodec(cluster_name="test", secret=None)
 EVENTS_MAX: Final = 200_000

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.membership.broadcasts import Broadcasts, retransmit_limit
-from cache.cluster.wire.packets import MemberUpdate
+from cache.cluster.membership.packets import MemberUpdate
 from tests.unit.cluster.membership.support import CODEC, a_member, an_update
 
 UNLIMITED = 1_000_000

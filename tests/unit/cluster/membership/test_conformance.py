@@ -22,8 +22,8 @@ from cache.cluster.membership.outputs import (
     StartExchange,
     StreamProbe,
 )
+from cache.cluster.membership.packets import Ack, Nack, Ping, PingRequest
 from cache.cluster.membership.swim import NEW_MEMBERS_MAX, Swim
-from cache.cluster.wire.packets import Ack, Nack, Ping, PingRequest
 from tests.unit.cluster.membership.support import (
     ALIVE,
     CODEC,

@@ -14,7 +14,7 @@ from cache.cluster.ids import Address
 from cache.cluster.membership.gossip import LEAVE_DIRECT_MAX, REFUSAL_DISTRUST, MemberView
 from cache.cluster.membership.members import INCARNATION_MAX, Member, MemberState
 from cache.cluster.membership.outputs import MembersChanged, SendPacket
-from cache.cluster.wire.packets import MemberUpdate, Packet, Ping
+from cache.cluster.membership.packets import MemberUpdate, Packet, Ping
 from tests.unit.cluster.membership.support import (
     ALIVE,
     CODEC,
@@ -553,7 +553,7 @@ def test_packets_stay_below_the_limit_with_every_part() -> None:
         view.send(B, Ping(sequence=2**31, target=B.id))
 
     sizes = [
-        len(CODEC.seal(Packet(sender=A.id, parts=packet.parts)))
+        len(CODEC.sign(Packet(sender=A.id, parts=packet.parts)))
         for packet in only(view.outputs, SendPacket)
     ]
     assert 400 < max(sizes) <= 512

@@ -9,7 +9,7 @@ import pytest
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.lag import LAG_WINDOW, Lag, extra_wait, from_tenths, to_tenths
 from cache.cluster.membership.outputs import LoopStalled, MembersChanged, StreamProbe
-from cache.cluster.wire.packets import Ack, Ping, PingRequest
+from cache.cluster.membership.packets import Ack, Ping, PingRequest
 from tests.unit.cluster.membership.simulation import Host, World
 from tests.unit.cluster.membership.support import (
     SUSPECT,

@@ -7,7 +7,7 @@ from dataclasses import replace
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import INCARNATION_MAX, member_from_record
 from cache.cluster.membership.outputs import MembersChanged, PacketReceived, SendPacket
-from cache.cluster.wire.packets import Ack, MemberUpdate, Packet, Ping
+from cache.cluster.membership.packets import Ack, MemberUpdate, Packet, Ping
 from tests.unit.cluster.membership.support import (
     ALIVE,
     DEAD,

@@ -9,8 +9,8 @@ from cache.cluster.membership.messages import Looking
 from cache.cluster.membership.search import (
     CALLERS_MAX,
     CONTACT_SECONDS,
-    Search,
-    Step,
+    ClusterSearch,
+    SearchStep,
 )
 from cache.errors import UnavailableError
 
@@ -20,11 +20,13 @@ ERROR = UnavailableError("no response")
 
 
 @pytest.fixture
-def search() -> Search:
-    return Search(MemberId("m"), Address("10.0.0.1:1"))
+def search() -> ClusterSearch:
+    return ClusterSearch(MemberId("m"), Address("10.0.0.1:1"))
 
 
-def run_round(search: Search, peer: str, *, awaits_contact: bool = False, now: float = 0.0) -> Step:
+def run_round(
+    search: ClusterSearch, peer: str, *, awaits_contact: bool = False, now: float = 0.0
+) -> SearchStep:
     """`peer` is "refuses", "silent", or the rank of a searching peer."""
     response = ERROR if peer in ("refuses", "silent") else Looking(member=peer)
     responses = dict.fromkeys(search.begin_round([PEER]), response)
@@ -37,66 +39,70 @@ def run_round(search: Search, peer: str, *, awaits_contact: bool = False, now: f
 @pytest.mark.parametrize(
     ("peer", "first", "late"),
     [
-        ("refuses", Step.FORM_ALONE, Step.FORM_ALONE),
-        ("silent", Step.REPEAT, Step.TIME_OUT),
-        ("z", Step.REPEAT, Step.FORM_FIRST),
-        ("a", Step.REPEAT, Step.TIME_OUT),
-        (" z", Step.REPEAT, Step.REPEAT),
+        ("refuses", SearchStep.FORM_ALONE, SearchStep.FORM_ALONE),
+        ("silent", SearchStep.REPEAT, SearchStep.TIME_OUT),
+        ("z", SearchStep.REPEAT, SearchStep.FORM_FIRST),
+        ("a", SearchStep.REPEAT, SearchStep.TIME_OUT),
+        (" z", SearchStep.REPEAT, SearchStep.REPEAT),
     ],
 )
-def test_the_steps_of_two_rounds(search: Search, peer: str, first: Step, late: Step) -> None:
+def test_the_steps_of_two_rounds(
+    search: ClusterSearch, peer: str, first: SearchStep, late: SearchStep
+) -> None:
     assert (first, late) == (run_round(search, peer), run_round(search, peer, now=TIMEOUT))
 
 
 @pytest.mark.parametrize("peer", ["refuses", "a", " z"])
-def test_the_wait_for_a_contact_outlasts_the_timeout(search: Search, peer: str) -> None:
+def test_the_wait_for_a_contact_outlasts_the_timeout(search: ClusterSearch, peer: str) -> None:
     search.take_priority()
 
-    assert Step.AWAIT_CONTACT is run_round(search, peer, awaits_contact=True, now=TIMEOUT)
+    assert SearchStep.AWAIT_CONTACT is run_round(search, peer, awaits_contact=True, now=TIMEOUT)
 
 
-def test_a_contact_during_the_last_round_adds_a_round(search: Search) -> None:
+def test_a_contact_during_the_last_round_adds_a_round(search: ClusterSearch) -> None:
     search.begin_round([])
     search.note_caller(PEER, 0.0)
 
-    assert Step.REPEAT is search.end_round({}, [], awaits_contact=False, now=TIMEOUT, overdue=0.0)
+    assert SearchStep.REPEAT is search.end_round(
+        {}, [], awaits_contact=False, now=TIMEOUT, overdue=0.0
+    )
     assert [PEER] == search.begin_round([])
 
 
 @pytest.mark.parametrize("peer", ["refuses", "silent"])
 @pytest.mark.parametrize("first_contact", [0.0, TIMEOUT])
 def test_a_caller_that_cannot_be_reached_fails_the_start(
-    search: Search, peer: str, first_contact: float
+    search: ClusterSearch, peer: str, first_contact: float
 ) -> None:
     search.note_caller(PEER, first_contact)
-    assert Step.REPEAT is run_round(search, peer, now=first_contact)
+    assert SearchStep.REPEAT is run_round(search, peer, now=first_contact)
 
     search.note_caller(PEER, TIMEOUT + 1)
 
-    assert Step.FAIL is run_round(search, peer, now=TIMEOUT + 1)
+    assert SearchStep.FAIL is run_round(search, peer, now=TIMEOUT + 1)
 
 
 @pytest.mark.parametrize(
-    ("peer", "step"), [("refuses", Step.FORM_ALONE), ("silent", Step.TIME_OUT)]
+    ("peer", "step"), [("refuses", SearchStep.FORM_ALONE), ("silent", SearchStep.TIME_OUT)]
 )
 def test_a_caller_that_has_stopped_only_delays_the_start(
-    search: Search, peer: str, step: Step
+    search: ClusterSearch, peer: str, step: SearchStep
 ) -> None:
     search.note_caller(PEER, TIMEOUT)
 
     steps = [run_round(search, peer, now=TIMEOUT + later) for later in (0, 1, CONTACT_SECONDS)]
 
-    assert [Step.REPEAT, Step.REPEAT, step] == steps
+    assert [SearchStep.REPEAT, SearchStep.REPEAT, step] == steps
 
 
-def test_callers_are_bounded(search: Search) -> None:
+def test_callers_are_bounded(search: ClusterSearch) -> None:
     for port in range(2 * CALLERS_MAX):
         search.note_caller(Address(f"10.0.0.2:{port}"), 0.0)
 
     assert CALLERS_MAX == len(search.begin_round([]))
 
 
-def test_a_new_caller_replaces_one_that_has_stopped(search: Search) -> None:
+def test_a_new_caller_replaces_one_that_has_stopped(search: ClusterSearch) -> None:
     for port in range(CALLERS_MAX):
         search.note_caller(Address(f"10.0.0.3:{port}"), 0.0)
 
@@ -106,10 +112,13 @@ def test_a_new_caller_replaces_one_that_has_stopped(search: Search) -> None:
     assert (CALLERS_MAX, PEER) == (len(targets), targets[-1])
 
 
-def test_the_two_rounds_with_the_lowest_rank_must_be_consecutive(search: Search) -> None:
+def test_the_two_rounds_with_the_lowest_rank_must_be_consecutive(search: ClusterSearch) -> None:
     run_round(search, "z")
     search.begin_round([PEER])
     search.note_caller(PEER, 0.0)
     search.end_round({PEER: Looking(member="a")}, [], awaits_contact=False, now=0.0, overdue=-1.0)
 
-    assert [Step.REPEAT, Step.FORM_FIRST] == [run_round(search, "z"), run_round(search, "z")]
+    assert [SearchStep.REPEAT, SearchStep.FORM_FIRST] == [
+        run_round(search, "z"),
+        run_round(search, "z"),
+    ]

@@ -15,8 +15,8 @@ from cache.cluster.ids import Address
 from cache.cluster.membership.members import Member
 from cache.cluster.membership.messages import CompareMembers, PushPull
 from cache.cluster.membership.outputs import Exchanged, LoopStalled, Noted
+from cache.cluster.membership.packets import Ack, Packet, PacketCodec, Ping
 from cache.cluster.membership.service import EXCHANGES_MAX, MembershipService
-from cache.cluster.wire.packets import Ack, Packet, PacketCodec, Ping
 from cache.errors import CacheError, OperationTimeoutError, OverloadedError, UnavailableError
 from cache.runtime.clock import SystemClock
 from cache.runtime.metrics import Metrics
@@ -245,7 +245,7 @@ async def test_members_are_counted_by_state(net: Net) -> None:
 async def test_events_that_found_the_inbox_full_are_a_metric(net: Net) -> None:
     """A flood is seen from outside."""
     a, metrics = await net.start(A, B)
-    payload = CODEC.seal(Packet(sender=B.id, parts=[Ack(1)]))
+    payload = CODEC.sign(Packet(sender=B.id, parts=[Ack(1)]))
 
     for _ in range(a._driver._inbox_max + 7):
         a.receive_packet(B.address, payload)
@@ -259,10 +259,10 @@ async def test_lag_is_in_every_packet_and_a_metric(net: Net) -> None:
 
     a._driver.post(LoopStalled(1.94))
     ping = Packet(sender=B.id, parts=[Ping(sequence=1, target=A.id)], lag_tenths=31)
-    a.receive_packet(B.address, CODEC.seal(ping))
+    a.receive_packet(B.address, CODEC.sign(ping))
     for _ in range(2):
         a._driver.flush()
-    a.receive_packet(B.address, CODEC.seal(ping))
+    a.receive_packet(B.address, CODEC.sign(ping))
     a._driver.flush()
 
     assert 20 == net.packets[-1][1].lag_tenths

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.ids import PROCESS_TAG, Address
+from cache.cluster.ids import Address
 from cache.cluster.membership.members import Member, MemberState
 from cache.cluster.membership.outputs import (
     Exchanged,
@@ -21,8 +21,8 @@ from cache.cluster.membership.outputs import (
     StreamProbe,
     StreamProbed,
 )
+from cache.cluster.membership.packets import Ack, MemberUpdate, Nack, Ping, PingRequest
 from cache.cluster.membership.swim import Swim
-from cache.cluster.wire.packets import Ack, MemberUpdate, Nack, Ping, PingRequest
 from tests.unit.cluster.membership.support import (
     ALIVE,
     CODEC,
@@ -281,24 +281,6 @@ def test_members_of_a_silent_host_become_suspects_together() -> None:
 
     assert [B, C, D] == suspects_at_the_end(swim)
     assert 0 == swim.view.awareness.score
-
-
-@pytest.mark.parametrize("local_host", ["here", "there"])
-@pytest.mark.parametrize(("responders", "expected"), [((D, E), [B, C]), ((C, D, E), [B])])
-def test_members_of_a_silent_container_become_suspects_together(
-    local_host: str, responders: tuple[Member, ...], expected: list[Member]
-) -> None:
-    """B and C share a container, and D runs in another one on their host."""
-    places = ((B, "1@aa"), (C, "2@aa"), (D, "1@bb"))
-    swim = a_swim(*(replace(one, host="there", tags={PROCESS_TAG: tag}) for one, tag in places), E)
-    swim.view.members.set_local(host=local_host, tags={PROCESS_TAG: "1@cc"})
-    swim.view.members.probe_next(B.id)
-    _, ping = begin_probe(swim)
-    ask_relays(swim)
-    for relay in responders:
-        swim.handle(a_packet(relay, Nack(sequence=ping.sequence)), 1.9)
-
-    assert expected == suspects_at_the_end(swim)
 
 
 def test_neighbour_whose_stalls_outlast_a_suspicion_needs_its_own_probe() -> None:

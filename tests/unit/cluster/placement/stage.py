@@ -21,14 +21,14 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from cache.cluster.discovery.listing import Listing, SourceLog
+from cache.cluster.membership.discovery.listing import CONFIRMED, Listing, SourceLog
 from cache.cluster.placement.lease_state import LeaseState
 from cache.cluster.placement.messages import Commit, Prepare
 from cache.cluster.placement.planning import Planner
 from cache.cluster.placement.quorum import Refusal, judge
 from cache.cluster.placement.survey import Survey
 from cache.cluster.placement.table import NONCE_BITS, MemberEntry
-from cache.cluster.placement.timing import CONFIRMED, Timing
+from cache.cluster.placement.timing import Timing
 
 PARTITIONS = 2
 FRESH = 10.0

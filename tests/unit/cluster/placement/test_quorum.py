@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from cache.cluster.discovery.listing import Listing
-from cache.cluster.placement.messages import Report
+from cache.cluster.membership.discovery.listing import Listing
+from cache.cluster.placement.messages import MemberReport
 from cache.cluster.placement.quorum import Refusal, judge
 from cache.cluster.placement.survey import Survey
 from cache.cluster.placement.table import NONCE_BITS, MemberEntry, Table, TableVoter
@@ -35,7 +35,7 @@ def _serves(table, fates, side, peers):
         if at == side:
             seat = MemberEntry(f"{name}#{int(how != 'runs')}", name + "2" * (how == "empty"), name)
             own = None if how == "empty" else table
-            reports[seat.id] = Report(
+            reports[seat.id] = MemberReport(
                 *(seat, (9, "a#0"), own.id if own else 0, own, 0.0, bool(own)),
                 ended=ended if how == "runs" else {},
                 listing=Listing(peers=peers(name), own=(name,)),

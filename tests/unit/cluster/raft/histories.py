@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from cache.cluster.raft.messages import Kind, LogEntry, Members, Snapshot
+from cache.cluster.raft.messages import Configuration, EntryKind, LogEntry, Snapshot
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from tests.support.simulations.raft.parts import Disk
 
@@ -53,7 +53,7 @@ class History:
                 index,
                 self.term,
                 time=index / 8,
-                kind=Kind.COMMAND,
+                kind=EntryKind.COMMAND,
                 data=b"%d of %d" % (index, self.term) * (index % 4),
                 session=size,
                 sequence=index,
@@ -78,7 +78,7 @@ class History:
     def _snapshot(self, index: int, term: int) -> Snapshot:
         voters = tuple(f"m{n}/log" for n in range(index % 4))
         data = b"state at %d;" % index * (index % 3 * 40)
-        return Snapshot(index, term, index / 8, Members(voters), data)
+        return Snapshot(index, term, index / 8, Configuration(voters), data)
 
     def _compact(self, size: int) -> Persist:
         """An own snapshot of what was applied; some entries below it stay."""

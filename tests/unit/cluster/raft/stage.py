@@ -45,12 +45,11 @@ from typing import Any
 
 from cache.cluster.config.raft import RaftConfig
 from cache.cluster.raft.consensus import Consensus
-from cache.cluster.raft.messages import AnyMessage, GroupId, Kind, ReplicaId
+from cache.cluster.raft.messages import AnyMessage, EntryKind, GroupId, ReplicaId
 from cache.cluster.raft.outputs import (
-    Apply,
+    ApplyEntries,
     ChangeMembers,
     Event,
-    Failed,
     MakeSnapshot,
     Output,
     Persist,
@@ -59,10 +58,11 @@ from cache.cluster.raft.outputs import (
     ReadIndex,
     ReadReady,
     Received,
-    Restore,
+    RequestFailed,
+    RestoreSnapshot,
     Role,
     RoleChanged,
-    Send,
+    SendMessage,
     SnapshotMade,
     Transfer,
 )
@@ -282,7 +282,7 @@ class Stage:
         settings = {
             key: values.pop(key, "0") for key in ("session", "sequence", "finished_through")
         }
-        kind = Kind[values.pop("kind", "COMMAND")]
+        kind = EntryKind[values.pop("kind", "COMMAND")]
         data = " ".join(f"{key}={value}" for key, value in values.items()).encode()
         numbers = {key: int(value) for key, value in settings.items()}
         event = Propose(request=request, data=data, kind=kind, **numbers)
@@ -368,21 +368,21 @@ class Stage:
     def _perform(self, actor: Actor, output: Output) -> None:
         name = actor.name
         match output:
-            case Send(to, message):
+            case SendMessage(to, message):
                 self.wire.append((name, to, message))
             case Persist():
                 actor.disk.write(output)
                 self._checks.persisted(name, output.entries, actor.machine)
-            case Restore(snapshot):
+            case RestoreSnapshot(snapshot):
                 actor.forget()
                 actor.state.restore(snapshot.data)
-            case Apply():
+            case ApplyEntries():
                 self._apply(actor, output)
             case ReadReady(request):
                 floor = self._floors[name, request]
                 self._checks.read(name, actor.state.index, floor, how="a")
                 self._resolve(name, request, "ready", actor.state.index)
-            case Failed(request, reason):
+            case RequestFailed(request, reason):
                 self._resolve(name, request, reason.name.lower(), 0)
             case MakeSnapshot(index):
                 event = SnapshotMade(index, actor.state.snapshot())
@@ -395,7 +395,7 @@ class Stage:
             case RoleChanged():
                 pass
 
-    def _apply(self, actor: Actor, output: Apply) -> None:
+    def _apply(self, actor: Actor, output: ApplyEntries) -> None:
         for entry in output.entries:
             self._checks.applied(actor.name, entry)
             result = actor.state.apply(entry)

@@ -18,11 +18,18 @@ from cache.cluster.raft.changes import (
     joint,
     settled,
 )
-from cache.cluster.raft.messages import Kind, LogEntry, Members, ReplicaId, Snapshot, encode
+from cache.cluster.raft.messages import (
+    Configuration,
+    EntryKind,
+    LogEntry,
+    ReplicaId,
+    Snapshot,
+    encode,
+)
 
 NAMES = tuple("abcdefg")
 some_names = st.lists(st.sampled_from(NAMES), unique=True, max_size=7).map(tuple)
-some_members = st.builds(Members, some_names.filter(bool), some_names, some_names)
+some_members = st.builds(Configuration, some_names.filter(bool), some_names, some_names)
 
 
 def majority_by_counting(voters: tuple[str, ...], reached: set[str]) -> bool:
@@ -32,7 +39,7 @@ def majority_by_counting(voters: tuple[str, ...], reached: set[str]) -> bool:
 
 @given(some_members, st.dictionaries(st.sampled_from(NAMES), st.integers(0, 9)))
 def test_agreed_is_the_highest_index_that_majorities_hold(
-    members: Members, match: dict[str, int]
+    members: Configuration, match: dict[str, int]
 ) -> None:
     """Paper §5.3, §6: both halves of a joint configuration."""
     value = agreed(members, lambda voter: match.get(voter, 0))
@@ -51,7 +58,7 @@ def test_agreed_is_the_highest_index_that_majorities_hold(
 
 @pytest.mark.slow
 @given(some_members, st.dictionaries(st.sampled_from(NAMES), st.booleans()))
-def test_votes_are_counted_in_each_half(members: Members, votes: dict[str, bool]) -> None:
+def test_votes_are_counted_in_each_half(members: Configuration, votes: dict[str, bool]) -> None:
     """Paper §6: elections need separate majorities; learners have no say."""
     outcome = count(members, {ReplicaId(name): vote for name, vote in votes.items()})
 
@@ -69,7 +76,7 @@ def test_each_step_of_a_change_shares_a_majority_with_the_next(
     old: tuple[str, ...], new: tuple[str, ...]
 ) -> None:
     """Paper §6: no two leaders of one term, in whatever configurations they count."""
-    before = Members(old)
+    before = Configuration(old)
     between = joint(before, new, ())
     steps = (before, between, settled(between))
 
@@ -77,9 +84,9 @@ def test_each_step_of_a_change_shares_a_majority_with_the_next(
         assert not have_disjoint_majorities(one, other)
 
 
-def have_disjoint_majorities(one: Members, other: Members) -> bool:
+def have_disjoint_majorities(one: Configuration, other: Configuration) -> bool:
     """Return whether two separate sets of replicas could both decide."""
-    names = everyone(Members(one.voters + other.voters, one.outgoing + other.outgoing))
+    names = everyone(Configuration(one.voters + other.voters, one.outgoing + other.outgoing))
     for size in range(len(names) + 1):
         for side in combinations(names, size):
             rest = {name: name not in side for name in names}
@@ -91,14 +98,14 @@ def have_disjoint_majorities(one: Members, other: Members) -> bool:
 
 def test_without_voters_nothing_is_decided() -> None:
     """A replica with an empty log must not elect itself."""
-    assert count(Members(), {ReplicaId("a"): True}) is VoteResult.LOST
-    assert agreed(Members(), lambda _: 9) < 0
+    assert count(Configuration(), {ReplicaId("a"): True}) is VoteResult.LOST
+    assert agreed(Configuration(), lambda _: 9) < 0
 
 
 @pytest.mark.parametrize(("size", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (7, 4)])
 def test_a_majority_is_more_than_half(size: int, needed: int) -> None:
     """Paper §5.2."""
-    members = Members(NAMES[:size])
+    members = Configuration(NAMES[:size])
 
     def outcome(votes: int) -> VoteResult:
         return count(members, {ReplicaId(name): True for name in NAMES[:votes]})
@@ -114,17 +121,17 @@ class ChangesMachine(RuleBasedStateMachine):
         super().__init__()
         self.snapshot = Snapshot()
         self.changes = Changes(self.snapshot)
-        self.log: list[Members | None] = []
+        self.log: list[Configuration | None] = []
         self.base = 0
 
-    def twin_at(self, index: int) -> Members:
+    def twin_at(self, index: int) -> Configuration:
         known = [self.snapshot.members, *(one for one in self.log[:index] if one is not None)]
         return known[-1]
 
     @rule(members=st.none() | some_members)
-    def append(self, members: Members | None) -> None:
+    def append(self, members: Configuration | None) -> None:
         self.log.append(members)
-        kind = Kind.NOOP if members is None else Kind.MEMBERS
+        kind = EntryKind.NOOP if members is None else EntryKind.MEMBERS
         data = b"" if members is None else encode(members)
         self.changes.take(LogEntry(len(self.log), 1, kind=kind, data=data))
 

@@ -16,12 +16,12 @@ from cache.cluster.raft.messages import (
     AnyMessage,
     Append,
     AppendReply,
+    Configuration,
+    EntryKind,
     GroupId,
     Heartbeat,
     HeartbeatReply,
-    Kind,
     LogEntry,
-    Members,
     ReplicaId,
     TimeoutNow,
     Vote,
@@ -29,9 +29,8 @@ from cache.cluster.raft.messages import (
     encode,
 )
 from cache.cluster.raft.outputs import (
-    Apply,
-    Cancel,
-    Failed,
+    ApplyEntries,
+    CancelRequest,
     HardState,
     MakeSnapshot,
     Output,
@@ -42,9 +41,10 @@ from cache.cluster.raft.outputs import (
     ReadReady,
     Reason,
     Received,
+    RequestFailed,
     Role,
     RoleChanged,
-    Send,
+    SendMessage,
     SnapshotMade,
 )
 from cache.cluster.raft.status import bootstrap
@@ -100,7 +100,7 @@ def test_reports_only_what_the_message_proved_equal() -> None:
     """Paper §5.3: entries after those of the message may be another leader's."""
     outputs = step(machine(2, 2, 2), append((1, 1), (LogEntry(2, 2),)))
 
-    assert AppendReply(GROUP, ME, 5, True, 2) == only(outputs, Send).message
+    assert AppendReply(GROUP, ME, 5, True, 2) == only(outputs, SendMessage).message
 
 
 def test_commits_no_further_than_the_message_proved() -> None:
@@ -116,14 +116,14 @@ def test_refuses_entries_after_a_gap() -> None:
     """Paper §5.3, Figure 2, rule 2; and says where to go on."""
     outputs = step(machine(2), append((7, 5), (LogEntry(8, 5),)))
 
-    assert AppendReply(GROUP, ME, 5, False, 7, 2, 2) == only(outputs, Send).message
+    assert AppendReply(GROUP, ME, 5, False, 7, 2, 2) == only(outputs, SendMessage).message
 
 
 def test_answers_a_leader_of_the_past_with_the_present_term() -> None:
     """Paper §5.1, Figure 2, rule 1."""
     outputs = step(machine(term=9), append((1, 1), (LogEntry(2, 5),)))
 
-    assert AppendReply(GROUP, ME, 9, False, 0) == only(outputs, Send).message
+    assert AppendReply(GROUP, ME, 9, False, 0) == only(outputs, SendMessage).message
 
 
 def test_writes_term_and_vote_as_one_record_before_the_answer() -> None:
@@ -132,7 +132,7 @@ def test_writes_term_and_vote_as_one_record_before_the_answer() -> None:
 
     persist, send = outputs[:2]
     assert Persist(hard_state=HardState(5, "b")) == persist
-    assert Send(OTHER, VoteReply(GROUP, ME, 5, True)) == send
+    assert SendMessage(OTHER, VoteReply(GROUP, ME, 5, True)) == send
 
 
 def test_a_repeated_vote_request_is_granted_again() -> None:
@@ -141,7 +141,7 @@ def test_a_repeated_vote_request_is_granted_again() -> None:
 
     outputs = step(consensus, Vote(GROUP, OTHER, 5, 9, 4))
 
-    assert VoteReply(GROUP, ME, 5, True) == only(outputs, Send).message
+    assert VoteReply(GROUP, ME, 5, True) == only(outputs, SendMessage).message
 
 
 def test_a_new_leader_appends_an_entry_of_its_term() -> None:
@@ -163,7 +163,7 @@ def test_a_leader_sends_entries_while_it_writes_them() -> None:
     outputs = consensus.take_outputs()
 
     kinds = [type(output) for output in outputs]
-    assert kinds.index(Send) < kinds.index(Persist)
+    assert kinds.index(SendMessage) < kinds.index(Persist)
 
 
 def test_a_request_resolves_when_it_is_committed() -> None:
@@ -171,11 +171,11 @@ def test_a_request_resolves_when_it_is_committed() -> None:
     consensus = machine()
     lead(consensus)
     consensus.handle(Propose(request=7, data=b"x"), LATER)
-    assert not [one for one in consensus.take_outputs() if isinstance(one, Apply)]
+    assert not [one for one in consensus.take_outputs() if isinstance(one, ApplyEntries)]
 
     outputs = step(consensus, AppendReply(GROUP, OTHER, consensus.term, True, 3))
 
-    assert {3: 7} == only(outputs, Apply).requests
+    assert {3: 7} == only(outputs, ApplyEntries).requests
 
 
 def test_a_request_of_an_earlier_life_resolves_nothing() -> None:
@@ -193,7 +193,7 @@ def test_a_request_of_an_earlier_life_resolves_nothing() -> None:
 
     outputs = step(after, append((2, 2), (old,), commit=3))
 
-    assert {} == only(outputs, Apply).requests
+    assert {} == only(outputs, ApplyEntries).requests
 
 
 def test_a_cancelled_request_is_not_answered() -> None:
@@ -201,12 +201,12 @@ def test_a_cancelled_request_is_not_answered() -> None:
     consensus = machine()
     lead(consensus)
     consensus.handle(Propose(request=7, data=b"x"), LATER)
-    consensus.handle(Cancel(7), LATER)
+    consensus.handle(CancelRequest(7), LATER)
     consensus.take_outputs()
 
     outputs = step(consensus, AppendReply(GROUP, OTHER, consensus.term, True, 3))
 
-    assert {} == only(outputs, Apply).requests
+    assert {} == only(outputs, ApplyEntries).requests
 
 
 def test_waiting_requests_are_bounded() -> None:
@@ -218,7 +218,7 @@ def test_waiting_requests_are_bounded() -> None:
     consensus.handle(Propose(request=1, data=b"x"), LATER)
     consensus.handle(Propose(request=2, data=b"x"), LATER)
 
-    assert Failed(2, Reason.OVERLOADED, ME) == only(consensus.take_outputs(), Failed)
+    assert RequestFailed(2, Reason.OVERLOADED, ME) == only(consensus.take_outputs(), RequestFailed)
 
 
 def test_a_single_voter_needs_nobody() -> None:
@@ -226,7 +226,7 @@ def test_a_single_voter_needs_nobody() -> None:
     consensus = Consensus(GROUP, ME, RaftConfig(), bootstrap((ME,)), rng=Random(1), now=0.0)
     consensus.tick(LATER)
     kinds = [type(output) for output in consensus.take_outputs()]
-    assert kinds.index(Persist) < kinds.index(Apply)
+    assert kinds.index(Persist) < kinds.index(ApplyEntries)
 
     consensus.handle(ReadIndex(request=1), LATER)
 
@@ -239,7 +239,7 @@ def test_a_late_heartbeat_answer_counts_for_its_own_round_only() -> None:
     lead(consensus)
     step(consensus, AppendReply(GROUP, OTHER, consensus.term, True, 2))
     consensus.handle(ReadIndex(request=1), LATER)
-    sends = [one for one in consensus.take_outputs() if isinstance(one, Send)]
+    sends = [one for one in consensus.take_outputs() if isinstance(one, SendMessage)]
     beats = [one.message for one in sends if isinstance(one.message, Heartbeat)]
     round_ = beats[0].round
 
@@ -303,7 +303,7 @@ def test_a_replica_that_loses_its_vote_is_told() -> None:
     """Term and leader are as they were: without it, nobody would ask whether it may go."""
     consensus = machine()
     before = step(consensus, Append(GROUP, OTHER, 2, 1, 1, 1))
-    without_it = LogEntry(2, 2, kind=Kind.MEMBERS, data=encode(Members((OTHER, THIRD))))
+    without_it = LogEntry(2, 2, kind=EntryKind.MEMBERS, data=encode(Configuration((OTHER, THIRD))))
 
     outputs = step(consensus, Append(GROUP, OTHER, 2, 1, 1, 1, (without_it,)))
 

@@ -9,12 +9,11 @@ from typing import Any, cast
 import pytest
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.members import Member
 from cache.cluster.raft.directory import MemberDirectory
 from cache.cluster.raft.founder import RESERVED_FOR, Founder
-from cache.cluster.raft.founding import NO_GROUP, Reply
+from cache.cluster.raft.founding import NO_GROUP, OfferVerdict
 from cache.cluster.raft.hosted_group import HostContext, HostedGroup
 from cache.cluster.raft.messages import (
     Enlisted,
@@ -25,6 +24,7 @@ from cache.cluster.raft.messages import (
     ReplicaId,
     ReserveMember,
 )
+from cache.consistent.machine import ConsistentMachine
 from cache.runtime.clock import FrozenClock
 from cache.runtime.metrics import Metrics
 from cache.runtime.scope import Scope
@@ -59,7 +59,7 @@ class Willing:
                 return Enlisted(f"{member.name}/log")
             case OfferGroup():
                 self.offered.append(member.id)
-                return OfferReply(Reply.ACCEPTED)
+                return OfferReply(OfferVerdict.ACCEPTED)
             case _:
                 return GroupView(NO_GROUP, False, 3, 0, "", 0, [], [])
 
@@ -92,7 +92,7 @@ async def found(seconds: float) -> Willing:
 
     async def accept(
         hosted: HostedGroup, uuid: bytes, replica: str, voters: tuple[ReplicaId, ...]
-    ) -> Reply:
+    ) -> OfferVerdict:
         return hosted.consider_offer(uuid, replica)
 
     counter = Metrics().counter("foundings")

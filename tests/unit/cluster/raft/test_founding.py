@@ -12,9 +12,9 @@ from cache.cluster.raft.founding import (
     NO_GROUP,
     Birth,
     Known,
+    OfferVerdict,
     Proceed,
-    Reply,
-    Wait,
+    WaitToCreate,
     Witness,
     decide,
     why_not_create,
@@ -31,10 +31,10 @@ def test_a_member_accepts_one_group_and_never_another() -> None:
     witness = Witness()
     assert witness.reserve(ONE, 0.0, 3.0)
 
-    assert Reply.ACCEPTED is witness.accept(ONE)
+    assert OfferVerdict.ACCEPTED is witness.accept(ONE)
     assert not witness.reserve(TWO, 100.0, 3.0)
-    assert Reply.NEVER is witness.accept(TWO)
-    assert Reply.ACCEPTED is witness.accept(ONE)
+    assert OfferVerdict.NEVER is witness.accept(TWO)
+    assert OfferVerdict.ACCEPTED is witness.accept(ONE)
 
 
 def test_a_member_that_heard_of_a_group_accepts_no_other() -> None:
@@ -45,8 +45,8 @@ def test_a_member_that_heard_of_a_group_accepts_no_other() -> None:
 
     assert not witness.learn(TWO)
     assert not witness.reserve(TWO, 0.0, 3.0)
-    assert Reply.NEVER is witness.accept(TWO)
-    assert Reply.ACCEPTED is witness.accept(ONE)
+    assert OfferVerdict.NEVER is witness.accept(TWO)
+    assert OfferVerdict.ACCEPTED is witness.accept(ONE)
 
 
 def test_a_member_is_reserved_for_one_founder_at_a_time() -> None:
@@ -55,9 +55,9 @@ def test_a_member_is_reserved_for_one_founder_at_a_time() -> None:
 
     assert witness.reserve(ONE, 0.0, 3.0)
     assert not witness.reserve(TWO, 2.9, 3.0)
-    assert Reply.NEVER is witness.accept(TWO)
+    assert OfferVerdict.NEVER is witness.accept(TWO)
     assert witness.reserve(TWO, 3.0, 3.0)
-    assert Reply.NEVER is witness.accept(ONE)
+    assert OfferVerdict.NEVER is witness.accept(ONE)
 
 
 def test_whoever_was_reserved_for_another_meanwhile_accepts_the_later_founder_only() -> None:
@@ -66,8 +66,8 @@ def test_whoever_was_reserved_for_another_meanwhile_accepts_the_later_founder_on
     assert witness.reserve(ONE, 0.0, 3.0)
     assert witness.reserve(TWO, 4.0, 3.0)
 
-    assert Reply.NEVER is witness.accept(ONE)
-    assert Reply.ACCEPTED is witness.accept(TWO)
+    assert OfferVerdict.NEVER is witness.accept(ONE)
+    assert OfferVerdict.ACCEPTED is witness.accept(TWO)
 
 
 def test_a_founding_that_was_given_up_frees_the_member() -> None:
@@ -84,10 +84,10 @@ def test_a_founding_that_was_given_up_frees_the_member() -> None:
 def test_the_lowest_member_founds_when_enough_are_there() -> None:
     """One that is present, so that the founding of one that dies is taken over."""
     assert why_not_create(A, (A, B, C), 3) is None
-    assert Wait("waits for 3 members, sees 2 (consistent.expected_size)") == why_not_create(
+    assert WaitToCreate("waits for 3 members, sees 2 (consistent.expected_size)") == why_not_create(
         A, (A, B), 3
     )
-    assert Wait("waits for a to create it") == why_not_create(B, (C, B, A), 3)
+    assert WaitToCreate("waits for a to create it") == why_not_create(B, (C, B, A), 3)
 
 
 def test_a_founding_takes_the_expected_members_of_all_that_agree() -> None:
@@ -104,7 +104,7 @@ def test_one_member_that_does_not_agree_puts_the_founding_off(odd: Known | None)
 
     decided = decide(A, (A, B, C, D), answers, 3)
 
-    assert isinstance(decided, Wait)
+    assert isinstance(decided, WaitToCreate)
     assert "d" in decided.reason
     assert (odd == Known(NO_GROUP, 5)) == decided.is_mistake
 
@@ -114,11 +114,11 @@ def test_an_unborn_group_is_given_up_when_no_majority_can_accept_it() -> None:
     voters = (ReplicaId("a/1"), ReplicaId("b/1"), ReplicaId("c/1"))
     birth = Birth(voters)
 
-    birth.note_reply(voters[1], Reply.NEVER)
-    birth.note_reply(voters[2], Reply.LATER)
-    birth.note_reply(ReplicaId("d/1"), Reply.NEVER)
+    birth.note_reply(voters[1], OfferVerdict.NEVER)
+    birth.note_reply(voters[2], OfferVerdict.LATER)
+    birth.note_reply(ReplicaId("d/1"), OfferVerdict.NEVER)
     assert not birth.is_hopeless
-    birth.note_reply(voters[2], Reply.NEVER)
+    birth.note_reply(voters[2], OfferVerdict.NEVER)
     assert birth.is_hopeless
 
 
@@ -151,7 +151,7 @@ class Foundings(RuleBasedStateMachine):
             return
         uuid = data.draw(st.sampled_from(sorted(self.reserved)))
         voter = data.draw(st.sampled_from(self.reserved[uuid]))
-        if self.witnesses[voter].accept(uuid) is Reply.ACCEPTED:
+        if self.witnesses[voter].accept(uuid) is OfferVerdict.ACCEPTED:
             self.accepted.setdefault(uuid, {})[voter] = None
 
     @invariant()

@@ -6,10 +6,10 @@ import asyncio
 from random import Random
 
 from cache.cluster.config.consistent import ConsistentConfig
-from cache.cluster.consistent.machine import ConsistentMachine
 from cache.cluster.raft.hosted_group import HostContext, HostedGroup
 from cache.cluster.raft.messages import GroupId, ReplicaId
 from cache.cluster.raft.status import bootstrap
+from cache.consistent.machine import ConsistentMachine
 from cache.runtime.clock import SystemClock
 from cache.runtime.scope import Scope
 

@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from cache.cluster.raft.log import Log
+from cache.cluster.raft.log import RaftLog
 from cache.cluster.raft.messages import LogEntry, Snapshot
 from cache.cluster.raft.outputs import Persist, Persisted
 from tests.support.simulations.raft.parts import Disk
@@ -18,12 +18,12 @@ def entries(*terms: int, after: int = 0) -> tuple[LogEntry, ...]:
     return tuple(LogEntry(index, term) for index, term in enumerate(terms, after + 1))
 
 
-def log_of(*terms: int) -> Log:
+def log_of(*terms: int) -> RaftLog:
     """Return a log of these terms, all durable."""
-    return Log(Snapshot(), entries(*terms))
+    return RaftLog(Snapshot(), entries(*terms))
 
 
-def terms_of(log: Log) -> list[int | None]:
+def terms_of(log: RaftLog) -> list[int | None]:
     """Return the terms in a log."""
     return [log.term_at(index) for index in range(log.first_index, log.last_index + 1)]
 
@@ -77,7 +77,7 @@ def test_a_conflict_skips_whole_terms(index: int, term: int, expected: tuple[int
 
 def test_a_slice_has_one_entry_at_least() -> None:
     """An entry above the limit travels alone; else nothing would ever follow it."""
-    log = Log(Snapshot(), (LogEntry(1, 1, data=b"x" * 500), LogEntry(2, 1)))
+    log = RaftLog(Snapshot(), (LogEntry(1, 1, data=b"x" * 500), LogEntry(2, 1)))
 
     assert [1] == [entry.index for entry in log.slice(1, 100)]
     assert [1, 2] == [entry.index for entry in log.slice(1, 1_000)]
@@ -99,7 +99,7 @@ def test_compaction_keeps_the_term_of_the_last_compacted_entry() -> None:
 def test_a_log_with_a_gap_is_refused() -> None:
     """Storage that lost a part of the log must not be voted with."""
     with pytest.raises(AssertionError, match="gap"):
-        Log(Snapshot(), (LogEntry(1, 1), LogEntry(3, 1)))
+        RaftLog(Snapshot(), (LogEntry(1, 1), LogEntry(3, 1)))
 
 
 class LogMachine(RuleBasedStateMachine):
@@ -107,7 +107,7 @@ class LogMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.log = Log(Snapshot(), ())
+        self.log = RaftLog(Snapshot(), ())
         self.disk = Disk(Persisted())
         self.terms: list[int] = []
         self.commit = self.applied = self.base = 0
@@ -171,7 +171,7 @@ class LogMachine(RuleBasedStateMachine):
     def restart(self) -> None:
         self.persist()
         persisted = self.disk.read()
-        self.log = Log(persisted.snapshot, persisted.entries)
+        self.log = RaftLog(persisted.snapshot, persisted.entries)
         self.commit = self.applied = persisted.snapshot.index
         self.base = self.log.base_index
 

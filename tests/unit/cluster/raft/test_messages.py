@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from cache.cluster.raft.messages import (
     AnyMessage,
     Append,
+    Configuration,
+    EntryKind,
     GroupId,
-    Kind,
     LogEntry,
-    Members,
     ReplicaId,
     decode_members,
     decode_message,
@@ -37,7 +37,7 @@ def test_tags_are_unique_and_in_their_range() -> None:
             st.integers(1, 2**63),
             st.integers(0, 2**63),
             st.floats(allow_nan=False),
-            st.sampled_from(Kind),
+            st.sampled_from(EntryKind),
             st.binary(max_size=20),
             st.integers(0, 2**63),
         ),
@@ -60,6 +60,6 @@ def test_bad_bytes_are_a_protocol_error_and_nothing_else(body: bytes) -> None:
 
 def test_bad_members_are_a_protocol_error() -> None:
     """An entry's data is checked when it is read."""
-    assert Members(("a",)) == decode_members(encode(Members(("a",))))
+    assert Configuration(("a",)) == decode_members(encode(Configuration(("a",))))
     with pytest.raises(RemoteProtocolError, match="members"):
         decode_members(b"?")

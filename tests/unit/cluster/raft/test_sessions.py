@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from cache.cluster.raft import sessions
-from cache.cluster.raft.messages import Kind, LogEntry
+from cache.cluster.raft.messages import EntryKind, LogEntry
 from cache.cluster.raft.sessions import LIFETIME_MAX, AppliedState, Effect
 from tests.support.simulations.raft.parts import Registers
 
@@ -22,7 +22,7 @@ class Scene:
         self.state = AppliedState(self.registers)
         self.time = 0.0
 
-    def entry(self, kind: Kind = Kind.COMMAND, *, session: int = 0, sequence: int = 0,
+    def entry(self, kind: EntryKind = EntryKind.COMMAND, *, session: int = 0, sequence: int = 0,
               finished_through: int = 0, data: bytes = b"x=1") -> LogEntry:  # fmt: skip
         """Return the next entry."""
         return LogEntry(
@@ -31,7 +31,7 @@ class Scene:
 
     def open(self, lifetime: float = 10.0) -> int:
         """Return a new session."""
-        applied = self.state.apply(self.entry(Kind.OPEN_SESSION, data=str(lifetime).encode()))
+        applied = self.state.apply(self.entry(EntryKind.OPEN_SESSION, data=str(lifetime).encode()))
         return int(applied.response)
 
     def command(self, session: int, sequence: int, value: int, finished_through: int = 0) -> Effect:
@@ -82,7 +82,7 @@ def test_a_command_of_a_closed_session_is_not_applied() -> None:
     """Nobody knows any longer whether it was."""
     scene = Scene()
     session = scene.open()
-    scene.state.apply(scene.entry(Kind.CLOSE_SESSION, session=session))
+    scene.state.apply(scene.entry(EntryKind.CLOSE_SESSION, session=session))
 
     assert Effect.SESSION_UNKNOWN is scene.command(session, 1, 1)
     assert {} == scene.registers.values
@@ -124,7 +124,7 @@ def test_a_session_is_kept_alive() -> None:
     scene = Scene()
     session = scene.open(10.0)
     scene.time = 9.0
-    scene.state.apply(scene.entry(Kind.KEEP_SESSION, session=session))
+    scene.state.apply(scene.entry(EntryKind.KEEP_SESSION, session=session))
     scene.time = 18.0
 
     assert Effect.APPLIED is scene.command(session, 1, 1)
@@ -134,13 +134,13 @@ def test_a_senseless_lifetime_becomes_the_longest() -> None:
     """Every replica must apply a log entry in the same way, whatever the entry contains."""
     scene = Scene()
     for data in (b"nan", b"inf", b"-1", b"\xff", b""):
-        scene.state.apply(scene.entry(Kind.OPEN_SESSION, data=data))
+        scene.state.apply(scene.entry(EntryKind.OPEN_SESSION, data=data))
     scene.time = LIFETIME_MAX - 1
-    scene.state.apply(scene.entry(Kind.NOOP))
+    scene.state.apply(scene.entry(EntryKind.NOOP))
     assert 5 == scene.state.session_count
 
     scene.time = LIFETIME_MAX
-    scene.state.apply(scene.entry(Kind.NOOP))
+    scene.state.apply(scene.entry(EntryKind.NOOP))
     assert 0 == scene.state.session_count
 
 
@@ -190,7 +190,7 @@ class SessionsMachine(RuleBasedStateMachine):
     @rule()
     def open(self) -> None:
         index = self.scene.state.index + 1
-        self.apply(self.scene.entry(Kind.OPEN_SESSION, data=b"5"))
+        self.apply(self.scene.entry(EntryKind.OPEN_SESSION, data=b"5"))
         self.ends[index] = self.scene.time + 5
         self.finished_through[index] = 0
 
@@ -202,7 +202,7 @@ class SessionsMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def close(self, data: st.DataObject) -> None:
         session = data.draw(st.sampled_from(sorted(self.finished_through)))
-        self.apply(self.scene.entry(Kind.CLOSE_SESSION, session=session))
+        self.apply(self.scene.entry(EntryKind.CLOSE_SESSION, session=session))
         self.ends.pop(session, None)
 
     @precondition(lambda self: self.finished_through)

@@ -16,22 +16,29 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.cluster.raft import stored
-from cache.cluster.raft.messages import GroupId, Kind, LogEntry, Members, Snapshot, encode
+from cache.cluster.raft.messages import (
+    Configuration,
+    EntryKind,
+    GroupId,
+    LogEntry,
+    Snapshot,
+    encode,
+)
 from cache.cluster.raft.outputs import HardState, Persist, Persisted
 from cache.cluster.raft.status import bootstrap
-from cache.cluster.raft.stored import NAMESPACE, StoredLog, StoredLogs
-from cache.cluster.storage import (
-    Append,
+from cache.cluster.raft.storage import (
+    AppendToLog,
     Identity,
+    MemberStorage,
     MemoryStorage,
-    Put,
+    PutValue,
     SqliteStorage,
-    Storage,
     records,
 )
-from cache.cluster.storage import Entry as Kept
-from cache.cluster.storage.memory import SortedRecords
-from cache.cluster.storage.records import Cut
+from cache.cluster.raft.storage import StoredLogEntry as Kept
+from cache.cluster.raft.storage.memory import SortedRecords
+from cache.cluster.raft.storage.records import Cut
+from cache.cluster.raft.stored import NAMESPACE, StoredLog, StoredLogs
 from cache.errors import (
     CorruptStorageError,
     OverloadedError,
@@ -51,13 +58,13 @@ UUID: Final = b"u" * 16
 SEEDS: Final = range(40)
 
 
-async def opened(content: SortedRecords) -> Storage:
+async def opened(content: SortedRecords) -> MemberStorage:
     storage = MemoryStorage(IDENTITY, content)
     await storage.open()
     return storage
 
 
-async def loaded(storage: Storage, group: GroupId = MAIN) -> Persisted:
+async def loaded(storage: MemberStorage, group: GroupId = MAIN) -> Persisted:
     """Return what a fresh adapter reads."""
     found = await StoredLogs(storage).load(group)
     assert found is not None
@@ -73,8 +80,10 @@ async def test_a_voter_is_the_only_one_until_the_joint_configuration_ends() -> N
     await logs.create(MAIN, Persisted(), uuid=UUID, log_id="log")
 
     for index, outgoing, expected in (1, ("a",), "a"), (2, (), ""):
-        members = encode(Members(("a", "b", "c"), outgoing))
-        await logs.write(MAIN, Persist(entries=(LogEntry(index, 1, 0.0, Kind.MEMBERS, members),)))
+        members = encode(Configuration(("a", "b", "c"), outgoing))
+        await logs.write(
+            MAIN, Persist(entries=(LogEntry(index, 1, 0.0, EntryKind.MEMBERS, members),))
+        )
 
         assert expected == await logs.sole_voter(MAIN)
 
@@ -169,8 +178,8 @@ async def test_a_log_is_begun_with_a_snapshot(tmp_path: Path) -> None:
     storage = await opened(SortedRecords())
     whole = Persisted(
         HardState(4, "m1/abc"),
-        Snapshot(7, 3, 1.5, Members(("m1/abc",)), b"x" * (stored.CHUNK_BYTES + 1)),
-        (LogEntry(8, 4, kind=Kind.NOOP),),
+        Snapshot(7, 3, 1.5, Configuration(("m1/abc",)), b"x" * (stored.CHUNK_BYTES + 1)),
+        (LogEntry(8, 4, kind=EntryKind.NOOP),),
     )
 
     await StoredLogs(storage).create(MAIN, whole, uuid=UUID, log_id="abc")
@@ -239,7 +248,7 @@ async def test_groups_wait_for_each_other_when_much_is_under_way(tmp_path: Path)
     await asyncio.gather(*(logs.write(name, Persist(entries=entries)) for name in names))
 
     assert [entries] * 8 == [(await loaded(storage, name)).entries for name in names]
-    storage.commit(Put("another feature", b"k", b"v" * 900))
+    storage.commit(PutValue("another feature", b"k", b"v" * 900))
     with pytest.raises(OverloadedError, match="pending_bytes_max"):
         await logs.write(names[0], Persist(entries=(LogEntry(4, 1, data=b"x" * 700),)))
     await storage.close()
@@ -376,7 +385,7 @@ async def _kept() -> SortedRecords:
     content = SortedRecords()
     logs = StoredLogs(await opened(content), chunk_bytes=200)
     data = bytes(range(256))
-    snapshot = Snapshot(3, 2, 0.5, Members(("m1/abc",)), data)
+    snapshot = Snapshot(3, 2, 0.5, Configuration(("m1/abc",)), data)
     entries = tuple(LogEntry(n, 2, data=b"%d" % n) for n in range(2, 6))
     persisted = Persisted(HardState(3, "m2/def"), Snapshot(), (LogEntry(1, 1), *entries))
     await logs.create(MAIN, persisted, uuid=UUID, log_id="abc")
@@ -430,7 +439,7 @@ async def test_an_entry_in_the_place_of_another_is_noticed() -> None:
     storage = await opened(content)
     wrong = msgspec.msgpack.encode(LogEntry(9, 2))
 
-    await storage.commit(Append(MAIN, [Kept(6, 2, wrong)]))
+    await storage.commit(AppendToLog(MAIN, [Kept(6, 2, wrong)]))
 
     with pytest.raises(CorruptStorageError, match="entry 6"):
         await StoredLogs(storage).load(MAIN)
@@ -440,12 +449,12 @@ async def test_what_a_newer_version_wrote_is_refused() -> None:
     """It is not damaged: it must not be forgotten. The message says what to do."""
     content = await _kept()
     storage = await opened(content)
-    await storage.commit(Append(MAIN, [Kept(6, 2, msgspec.msgpack.encode([6, 2, "?"]))]))
+    await storage.commit(AppendToLog(MAIN, [Kept(6, 2, msgspec.msgpack.encode([6, 2, "?"]))]))
     with pytest.raises(StorageMismatchError, match=r"entry 6 .* update it"):
         await StoredLogs(storage).load(MAIN)
 
     later = msgspec.msgpack.encode((stored.FORMAT + 1, "whatever"))
-    await storage.commit(Put(NAMESPACE, MAIN.encode(), later))
+    await storage.commit(PutValue(NAMESPACE, MAIN.encode(), later))
 
     with pytest.raises(StorageMismatchError, match=r"format 2.* update it"):
         await StoredLogs(storage).load(MAIN)

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from cache.cluster.placement.table import NONCE_BITS
 from cache.cluster.replication.history import EMPTY, MARK_BYTES, REPLY_SECONDS, UNKNOWN, History
-from cache.cluster.replication.messages import Call
+from cache.cluster.replication.messages import WriteId
 from cache.store.changes import EntryChange, mark_of
 
 
@@ -38,10 +38,10 @@ def test_a_replica_with_another_history_needs_the_whole_partition():
 
 def test_a_result_stays_until_its_caller_has_it_and_a_late_attempt_never_runs():
     history = History(EMPTY, 0.0, 1 << 20)
-    history.remember(Call(7, 1, 1), b"first", 0.0)
-    history.remember(Call(7, 2, 1), b"second", 0.0)
+    history.remember(WriteId(7, 1, 1), b"first", 0.0)
+    history.remember(WriteId(7, 2, 1), b"second", 0.0)
     assert history.result_of(7, 1) == b"first"
-    history.remember(Call(7, 3, 3), b"third", 0.0)
+    history.remember(WriteId(7, 3, 3), b"third", 0.0)
     assert (history.knows(7, 1), history.result_of(7, 1), history.knows(7, 4)) == (
         True,
         None,

@@ -13,7 +13,7 @@ from cache.features.redis.arguments import (
     scan_options,
     set_options,
 )
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 
 NOW = 1_000_000.0
 
@@ -45,13 +45,13 @@ def test_options_of_getex() -> None:
 def test_ends_may_be_over_but_not_beyond_64_bits() -> None:
     """`EXPIRE k -1` removes; what overflows is refused."""
     assert expiry_of(b"EX", b"-1", NOW, "expire") == -1
-    with pytest.raises(CommandError, match="invalid expire time in 'expire' command"):
+    with pytest.raises(ReplyError, match="invalid expire time in 'expire' command"):
         expiry_of(b"EX", b"9223372036854775", NOW, "expire")
 
 
 def test_conditions_of_expire() -> None:
     assert expire_condition([b"xx", b"GT"]) == "XX GT"
-    with pytest.raises(CommandError, match="Unsupported option zz"):
+    with pytest.raises(ReplyError, match="Unsupported option zz"):
         expire_condition([b"zz"])
 
 

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 from cache.ports.redis import channels
 from cache.ports.redis.channels import to_channel, to_topic
 
@@ -19,7 +19,7 @@ async def test_clients_share_one_limit_on_subscriptions(monkeypatch: pytest.Monk
     await shared.subscribe(one, b"a")
     await shared.subscribe_pattern(one, b"b*")
 
-    with pytest.raises(CommandError, match="2 subscriptions"):
+    with pytest.raises(ReplyError, match="2 subscriptions"):
         await shared.subscribe(other, b"c")
     shared.unsubscribe_all(one)
     await shared.subscribe(other, b"d")

@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from cache.cluster.config import ClusterConfig, LimitsConfig
-from cache.cluster.transport.backlog import Backlog
-from cache.cluster.transport.turns import ROUND_STEPS
+from cache.cluster.net.backlog import Backlog
+from cache.cluster.net.turns import ROUND_STEPS
 from cache.features.topics.plain import TopicCounts
 from cache.ports.redis.client import Shared
 from cache.ports.redis.commands.shortcuts import mget

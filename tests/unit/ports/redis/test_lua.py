@@ -8,7 +8,7 @@ import pytest
 
 from cache.errors import CodecError
 from cache.features.redis.lua import ScriptRun
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 
 LIST_FUNCTIONS = b"""
 local names = {}
@@ -43,7 +43,7 @@ VALUES = [*NUMBERS, *TEXTS, "{}", "{3, 2, 1}", SPARSE, "nil", "type", "rawequal"
 
 def seconds_of(script):
     began_at = time.thread_time()
-    with suppress(CommandError, CodecError):
+    with suppress(ReplyError, CodecError):
         ScriptRun(lambda words: None, 0.05).run(script.encode(), [], [])
     return time.thread_time() - began_at
 

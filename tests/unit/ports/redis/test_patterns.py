@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cache.features.redis.patterns import literal_prefix, matcher
-from cache.features.redis.replies import CommandError
+from cache.features.redis.replies import ReplyError
 
 
 def twin(pattern: bytes, text: bytes) -> bool:
@@ -57,7 +57,7 @@ def test_hostile_patterns_take_no_exponential_time() -> None:
 
 def test_long_patterns_are_refused() -> None:
     """Before they are compiled."""
-    with pytest.raises(CommandError, match="pattern of 4097 bytes is over 4096"):
+    with pytest.raises(ReplyError, match="pattern of 4097 bytes is over 4096"):
         matcher(b"a" * 4097)
 
 

@@ -11,7 +11,7 @@ import pytest
 from cache.cluster.ids import Address
 from cache.testing.proxy import Proxies
 from cache.testing.proxy.dialler import RemoteGuide, RouteServer
-from cache.testing.proxy.links import Links, OwnStreams, Route, toxics_for
+from cache.testing.proxy.links import DialRoute, Links, OwnStreams, toxics_for
 from cache.testing.proxy.switch import Switch, unwrap, wrap
 
 A, B, C = (Address(f"127.0.0.1:{port}") for port in (11, 12, 13))
@@ -52,7 +52,7 @@ async def test_each_direction_has_a_proxy_to_the_real_address(
     expected = {"0-1": B, "1-0": A, "0-2": C, "2-0": A, "1-2": C, "2-1": B}
 
     assert expected == {proxy.name: proxy.upstream for proxy in proxies}
-    assert Route("via", Address(proxies.get("0-1").listen)) == await links.route(0, B)
+    assert DialRoute("via", Address(proxies.get("0-1").listen)) == await links.route(0, B)
 
 
 async def test_a_cut_of_one_direction_is_on_all_three_ways_and_on_no_other(
@@ -143,9 +143,9 @@ async def test_a_dial_waits_while_either_way_is_cut_and_is_counted_once(links: L
     """The first segment, or the answer to it, is lost."""
     links.set_cuts([(0, 1)])
 
-    assert Route("wait") == await links.route(0, B)
-    assert Route("wait") == await links.route(0, B, is_first=False)
-    assert Route("wait") == await links.route(1, A)
+    assert DialRoute("wait") == await links.route(0, B)
+    assert DialRoute("wait") == await links.route(0, B, is_first=False)
+    assert DialRoute("wait") == await links.route(1, A)
     assert "via" == (await links.route(0, C)).state
     assert 2 == links.heal()
     assert "via" == (await links.route(0, B)).state
@@ -154,9 +154,9 @@ async def test_a_dial_waits_while_either_way_is_cut_and_is_counted_once(links: L
 async def test_who_has_ended_refuses_unless_the_way_there_is_cut(links: Links) -> None:
     """Nobody learns through a cut that somebody died."""
     links.left(1)
-    assert Route("refused") == await links.route(0, B)
+    assert DialRoute("refused") == await links.route(0, B)
     links.set_cuts([(1, 0)])
-    assert Route("wait") == await links.route(0, B)
+    assert DialRoute("wait") == await links.route(0, B)
 
     links.heal()
     await links.listening(1, B)
@@ -164,7 +164,7 @@ async def test_who_has_ended_refuses_unless_the_way_there_is_cut(links: Links) -
 
 
 async def test_strangers_are_dialled_without_a_detour(links: Links) -> None:
-    assert Route("via", STRANGER) == await links.route(0, STRANGER)
+    assert DialRoute("via", STRANGER) == await links.route(0, STRANGER)
 
 
 def test_jitter_adds_as_in_the_simulator() -> None:
@@ -242,9 +242,11 @@ async def test_a_member_elsewhere_asks_the_same_questions(links: Links, proxies:
 
     assert STRANGER == await guide.listening(here)
     assert 3 == links.index_of(here)
-    assert Route("via", Address(proxies.get("3-0").listen)) == await guide.route(A, is_first=True)
+    assert DialRoute("via", Address(proxies.get("3-0").listen)) == await guide.route(
+        A, is_first=True
+    )
     links.set_cuts([(3, 0)])
-    assert Route("wait") == await guide.route(A, is_first=True)
+    assert DialRoute("wait") == await guide.route(A, is_first=True)
     await server.close()
     with pytest.raises(ConnectionRefusedError):
         await guide.route(A, is_first=True)

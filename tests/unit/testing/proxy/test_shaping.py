@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cache.testing.proxy.shaping import RETRANSMISSION, End, Item, Pipe, retransmitted
+from cache.testing.proxy.shaping import RETRANSMISSION, Item, Pipe, StreamEnd, retransmitted
 from cache.testing.proxy.toxics import KINDS, Toxic
 
 
@@ -34,10 +34,10 @@ def arrivals(pipe: Pipe, until: float = 100.0) -> list[tuple[float, Item]]:
 
 def test_without_toxics_everything_arrives_at_once_and_in_order() -> None:
     pipe = Pipe()
-    for item in (b"a", b"b", End.EOF):
+    for item in (b"a", b"b", StreamEnd.EOF):
         pipe.feed(item, 0.0)
 
-    assert [b"a", b"b", End.EOF] == pipe.take(0.0)
+    assert [b"a", b"b", StreamEnd.EOF] == pipe.take(0.0)
     assert pipe.deadline() is None
 
 
@@ -46,9 +46,9 @@ def test_latency_adds_what_it_was_told_to_each_piece_and_to_the_end() -> None:
     slow = toxic("latency", latency=250)
     pipe = pipe_with(slow)
     pipe.feed(b"a", 0.0)
-    pipe.feed(End.EOF, 0.1)
+    pipe.feed(StreamEnd.EOF, 0.1)
 
-    assert [(0.25, b"a"), (0.35, End.EOF)] == arrivals(pipe)
+    assert [(0.25, b"a"), (0.35, StreamEnd.EOF)] == arrivals(pipe)
     assert 2 == slow.tally.count
 
 
@@ -89,16 +89,16 @@ def test_bandwidth_lets_so_many_bytes_a_second_through() -> None:
 def test_slow_close_delays_the_end_only() -> None:
     pipe = pipe_with(toxic("slow_close", delay=1000))
     pipe.feed(b"a", 0.0)
-    pipe.feed(End.EOF, 0.0)
+    pipe.feed(StreamEnd.EOF, 0.0)
 
-    assert [(0.0, b"a"), (1.0, End.EOF)] == arrivals(pipe)
+    assert [(0.0, b"a"), (1.0, StreamEnd.EOF)] == arrivals(pipe)
 
 
 def test_timeout_swallows_and_closes_after_its_time() -> None:
     pipe = pipe_with(toxic("timeout", timeout=500))
     pipe.feed(b"a", 0.1)
 
-    assert [(0.5, End.CLOSE)] == arrivals(pipe)
+    assert [(0.5, StreamEnd.CLOSE)] == arrivals(pipe)
 
 
 def test_timeout_of_zero_swallows_until_it_is_removed_and_then_closes() -> None:
@@ -109,7 +109,7 @@ def test_timeout_of_zero_swallows_until_it_is_removed_and_then_closes() -> None:
 
     pipe.remove("timeout", 2.0)
 
-    assert [End.CLOSE] == pipe.take(2.0)
+    assert [StreamEnd.CLOSE] == pipe.take(2.0)
 
 
 def test_reset_comes_so_long_after_the_first_bytes() -> None:
@@ -119,7 +119,7 @@ def test_reset_comes_so_long_after_the_first_bytes() -> None:
     pipe.feed(b"a", 3.0)
     pipe.feed(b"b", 3.05)
 
-    assert [(3.1, End.RESET)] == arrivals(pipe)
+    assert [(3.1, StreamEnd.RESET)] == arrivals(pipe)
 
 
 def test_slicer_makes_small_pieces_with_pauses() -> None:
@@ -141,7 +141,7 @@ def test_limit_data_lets_exactly_so_many_bytes_pass_and_closes() -> None:
     pipe.feed(b"defg", 0.0)
     pipe.feed(b"h", 0.0)
 
-    assert [b"abc", b"de", End.CLOSE] == pipe.take(0.0)
+    assert [b"abc", b"de", StreamEnd.CLOSE] == pipe.take(0.0)
 
 
 def test_a_limit_that_is_changed_counts_what_has_passed() -> None:
@@ -153,21 +153,21 @@ def test_a_limit_that_is_changed_counts_what_has_passed() -> None:
     pipe.add("limit_data", larger, 0.0)
     pipe.feed(b"defg", 0.0)
 
-    assert [b"abc", b"def", End.CLOSE] == pipe.take(0.0)
+    assert [b"abc", b"def", StreamEnd.CLOSE] == pipe.take(0.0)
 
 
 def test_a_cut_holds_everything_and_loses_nothing() -> None:
     """TCP behaves the same: it retransmits unacknowledged bytes when the network returns."""
     cut = toxic("cut")
     pipe = pipe_with(cut)
-    for item in (b"a", b"b", End.EOF):
+    for item in (b"a", b"b", StreamEnd.EOF):
         pipe.feed(item, 1.0)
     assert [] == arrivals(pipe)
     assert 2 == pipe.size_bytes
 
     pipe.remove("cut", 60.0)
 
-    assert [b"a", b"b", End.EOF] == pipe.take(60.0)
+    assert [b"a", b"b", StreamEnd.EOF] == pipe.take(60.0)
     assert 3 == cut.tally.count
     assert 0 == pipe.size_bytes
 
@@ -250,11 +250,11 @@ def test_whatever_loses_nothing_keeps_every_byte_in_order(
         for name in [KEEPING[number].name for number in chosen][: place == removed]:
             pipe.remove(name, now)
         got += b"".join(item for item in pipe.take(now) if isinstance(item, bytes))
-    pipe.feed(End.EOF, now)
+    pipe.feed(StreamEnd.EOF, now)
 
     rest = [item for _, item in arrivals(pipe, 1e9)]
 
-    assert End.EOF is rest[-1]
+    assert StreamEnd.EOF is rest[-1]
     assert b"".join(piece for _, piece in pieces) == got + b"".join(
         item for item in rest if isinstance(item, bytes)
     )

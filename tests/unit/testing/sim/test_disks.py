@@ -6,7 +6,7 @@ import pytest
 
 from cache.cluster.config import ClusterConfig
 from cache.cluster.node import Node
-from cache.cluster.storage import Identity, Put, Storage
+from cache.cluster.raft.storage import Identity, MemberStorage, PutValue
 from cache.errors import StorageError, StorageMismatchError
 from cache.testing.sim.disk import SimStorage
 from cache.testing.sim.world import SimProcess, World, run_simulation
@@ -14,7 +14,7 @@ from cache.testing.sim.world import SimProcess, World, run_simulation
 IDENTITY = Identity("cluster", "a")
 
 
-async def opened(process: SimProcess, data_dir: str, who: Identity = IDENTITY) -> Storage:
+async def opened(process: SimProcess, data_dir: str, who: Identity = IDENTITY) -> MemberStorage:
     storage = process.environment().storage(data_dir, who)
     await process.run(storage.open())
     return storage
@@ -44,7 +44,7 @@ def test_a_disk_outlives_its_process_until_it_is_dropped() -> None:
         storage = await opened(first, "/data")
 
         async def put() -> None:
-            await storage.commit(Put("n", b"k", b"v"))
+            await storage.commit(PutValue("n", b"k", b"v"))
 
         await first.run(put())
         first.kill()

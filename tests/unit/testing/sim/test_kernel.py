@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from cache.testing.sim.kernel import Kernel, Lane, SimulationDeadlock, SimulationTimeout, Work
+from cache.testing.sim.kernel import (
+    Kernel,
+    ProcessLane,
+    SimulationDeadlock,
+    SimulationTimeout,
+    Work,
+)
 
 
-def lane_of(kernel: Kernel, name: str = "a") -> Lane:
-    return Lane(kernel, name, lambda: None)
+def lane_of(kernel: Kernel, name: str = "a") -> ProcessLane:
+    return ProcessLane(kernel, name, lambda: None)
 
 
 def note(log: list[str], text: str) -> Work:

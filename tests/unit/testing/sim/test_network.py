@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import Transport
-from cache.testing.sim.network import BACKLOG_MAX, PACKET_BYTES_MAX, Link, SimNetwork
+from cache.cluster.net.transport import Transport
+from cache.testing.sim.network import BACKLOG_MAX, PACKET_BYTES_MAX, LinkConditions, SimNetwork
 from cache.testing.sim.world import SimProcess, World, run_simulation
 
-STEADY = Link(latency=0.01, jitter=0.0)
+STEADY = LinkConditions(latency=0.01, jitter=0.0)
 
 
 @dataclass
@@ -161,7 +161,7 @@ def test_setting_one_condition_keeps_the_others() -> None:
 
     network.set_link("a", "b", loss=0.1)
 
-    assert Link(latency=0.5, loss=0.1) == network.link("a", "b")
+    assert LinkConditions(latency=0.5, loss=0.1) == network.link("a", "b")
 
 
 def test_a_reset_link_has_the_default_conditions() -> None:
@@ -171,7 +171,7 @@ def test_a_reset_link_has_the_default_conditions() -> None:
 
     network.reset_link("a", "b")
 
-    assert Link() == network.link("a", "b")
+    assert LinkConditions() == network.link("a", "b")
 
 
 def test_an_unknown_condition_is_refused() -> None:

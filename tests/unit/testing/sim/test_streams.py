@@ -10,8 +10,8 @@ from typing import TypeVar
 import pytest
 
 from cache.cluster.ids import Address
-from cache.cluster.transport.base import Transport
-from cache.testing.sim.network import CONNECT_TIME, HIGH_WATER, WINDOW_BYTES, Link
+from cache.cluster.net.transport import Transport
+from cache.testing.sim.network import CONNECT_TIME, HIGH_WATER, WINDOW_BYTES, LinkConditions
 from cache.testing.sim.world import SimProcess, World, run_simulation
 
 T = TypeVar("T")
@@ -105,11 +105,13 @@ async def connect(world: World) -> Pair:
     return Pair(world, client, server, transport, here, there, world.now)
 
 
-def simulate(scenario: Callable[[Pair], Awaitable[None]], link: Link | None = None) -> Pair:
+def simulate(
+    scenario: Callable[[Pair], Awaitable[None]], link: LinkConditions | None = None
+) -> Pair:
     """Run a scenario on a fresh connection, and ten seconds more."""
 
     async def main(world: World) -> Pair:
-        world.network.default = link or Link(latency=LATENCY, jitter=0.0)
+        world.network.default = link or LinkConditions(latency=LATENCY, jitter=0.0)
         pair = await connect(world)
         await scenario(pair)
         await asyncio.sleep(10)
@@ -122,7 +124,7 @@ def in_world(scenario: Callable[[World], Awaitable[T]]) -> T:
     """Run a scenario on steady links."""
 
     async def main(world: World) -> T:
-        world.network.default = Link(latency=LATENCY, jitter=0.0)
+        world.network.default = LinkConditions(latency=LATENCY, jitter=0.0)
         return await scenario(world)
 
     return run_simulation(0, main)
@@ -151,7 +153,7 @@ def test_bytes_arrive_in_the_order_of_writing() -> None:
         for piece in pieces:
             pair.stream.write(piece)
 
-    pair = simulate(scenario, Link(latency=0.01, jitter=0.5, loss=0.3))
+    pair = simulate(scenario, LinkConditions(latency=0.01, jitter=0.5, loss=0.3))
 
     assert pieces == pair.there.chunks
 

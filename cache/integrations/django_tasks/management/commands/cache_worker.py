@@ -16,7 +16,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from cache.durable import App
 from cache.durable.supervisor.loading import configure, import_app
-from cache.durable.supervisor.messages import Settings, memory_size, names_in
+from cache.durable.supervisor.messages import WorkerSettings, memory_size, names_in
 from cache.durable.supervisor.supervisor import supervise
 from cache.errors import CacheError, ConfigError
 from cache.integrations import django_tasks
@@ -57,7 +57,7 @@ class Command(BaseCommand):
             raise CommandError(
                 "--tags applies to MODULE:NAME; select the work of TASKS with --queue"
             )
-        chosen = Settings(
+        chosen = WorkerSettings(
             loader=f"{__name__}:find_app",
             arguments=[target, options["backend"], *(() if target else queues)],
             queues=queues if target else [],

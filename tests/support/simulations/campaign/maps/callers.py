@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final
 
-from cache.cluster.calls.copies import Copies
 from cache.cluster.client.client import ClusterClient
+from cache.cluster.client.copies import Copies
+from cache.cluster.hosting.services import Services
 from cache.cluster.node import Node
 from cache.cluster.placement.table import Table
 from cache.cluster.placement.timing import Timing
 from cache.cluster.replication.member_store import MemberStore
-from cache.cluster.services import Services
 from cache.errors import CacheError, LockTimeoutError, RejectedError
 from cache.features.topics.reliable import BEGINNING, RELIABLE
 from cache.store.addresses import locate_in_cluster, partition_of

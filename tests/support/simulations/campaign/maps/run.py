@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from cache.cluster.client.client import ClusterClient
 from cache.cluster.config import StoreConfig
-from cache.cluster.services import Services
+from cache.cluster.hosting.services import Services
 from cache.features.breaker import PROBE_PAUSE
 from cache.testing.history import Outcome
 from cache.testing.sim.world import World

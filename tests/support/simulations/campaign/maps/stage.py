@@ -12,11 +12,11 @@ from functools import partial
 from typing import Any, Final
 
 from cache.cluster.config import ClusterConfig
-from cache.cluster.discovery.callback import PeersFunction
+from cache.cluster.hosting.services import Services
 from cache.cluster.ids import Address
+from cache.cluster.membership.discovery.callback import PeersFunction
 from cache.cluster.node import Node
 from cache.cluster.replication.member_store import MemberStore
-from cache.cluster.services import Services
 from cache.errors import CacheError, NoQuorumError, RejectedError, UnavailableError
 from cache.testing.sim.world import ProcessKilledError, SimProcess, World
 

@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from cache.cluster.hosting.services import Services
 from cache.cluster.ids import MemberId
 from cache.cluster.membership.members import MemberState
-from cache.cluster.placement.messages import Report
+from cache.cluster.placement.messages import MemberReport
 from cache.cluster.placement.table import MemberEntry, Table, TableVoter
 from cache.cluster.placement.timing import ABSENCE
-from cache.cluster.services import Services
 from tests.support.simulations.campaign.maps.stage import PRIVATE, SEED, SOURCE, Host, Stage
 from tests.support.simulations.campaign.schedule import Fault
 
@@ -107,7 +107,7 @@ class Watch:
         services.placement.subscribe(lambda _, table: self._on_effect(host, table))
         member_store, add_news = services.context.member_store, services.replication.add_news
 
-        def on_report(report: Report) -> Report:
+        def on_report(report: MemberReport) -> MemberReport:
             self._step("reports")
             return add_news(report)
 

@@ -1,1 +1,0 @@
-"""Approval of joining members, for clusters with `admit="ask"`."""

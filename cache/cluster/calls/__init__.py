@@ -1,1 +1,0 @@
-"""Calls: how an operation reaches the owner of its key."""

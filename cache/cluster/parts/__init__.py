@@ -1,1 +1,0 @@
-"""The three things that a `Node` may stand for. `Node` documents the methods that they share."""

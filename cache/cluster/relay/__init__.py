@@ -1,1 +1,0 @@
-"""Lets the workers of a host, which are no members, use Raft groups through their member."""

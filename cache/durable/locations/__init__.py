@@ -1,0 +1,1 @@
+"""The places that the first argument of `App` can name. Each opens its `Database`."""

@@ -1,0 +1,1 @@
+"""Stores entries, locks, indexes, topics and queued writes that come from elsewhere."""

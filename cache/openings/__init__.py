@@ -1,0 +1,1 @@
+"""The openings of `cluster://` URLs that need a whole `Node`, and the options of those URLs."""
