@@ -1,32 +1,37 @@
-"""The cost of a partition table and of a join in a large cluster: `python -m benchmarks.scale 200 2000`.
+"""The cost of a join and of a crash in a large cluster: `python -m benchmarks.scale [PART [MEMBERS…]]`.
 
-Gossip runs in virtual time, with a machine for each member. The tables come from the coordinator's own
-logic, given a report of each member, without a network or entries. Their times are processor time.
+- `tables` come from the coordinator's own logic, given a report of each member, without a network or entries.
+- `gossip` runs in virtual time, with a machine for each member.
+- `nodes` are whole members with entries, in the simulator.
 """
 
 from __future__ import annotations
 
 import argparse
 import gc
+import logging
 import statistics
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Generator, Iterable, Iterator
 from functools import partial
 from time import process_time
 
 import msgspec
 
 from cache.cluster.ids import MemberId
+from cache.cluster.placement.differences import TableDifference, applied, difference
 from cache.cluster.placement.messages import MemberReport
 from cache.cluster.placement.planning import Planner
 from cache.cluster.placement.quorum import MayServe, judge
 from cache.cluster.placement.survey import Survey
 from cache.cluster.placement.table import NONCE_BITS, MemberEntry, Table
+from cache.testing import TestCluster, run_cluster
 from tests.unit.cluster.membership.scenarios import formed
 from tests.unit.cluster.membership.simulation import address_of
 
 PARTITIONS_PER_MEMBER = 4
 CRASHES = 9
+KEYS = 2000
 
 
 def next_table(
@@ -52,34 +57,63 @@ def next_table(
     return planner.plan(verdict, survey, version << NONCE_BITS, 0.0).table, process_time() - began
 
 
+def settle(
+    planner: Planner, seats: list[MemberEntry], table: Table, event: str
+) -> Generator[tuple[str, str], None, Table]:
+    """Run rounds until the table stays, yield what they took, and return that table."""
+    seconds, sizes = 0.0, []
+    while (found := next_table(planner, seats, table))[0] is not table:
+        began = process_time()
+        encoded = msgspec.msgpack.encode(difference(table, found[0]))
+        seconds += found[1] + process_time() - began
+        assert applied(table, msgspec.msgpack.decode(encoded, type=TableDifference)) == found[0]
+        sizes.append(len(encoded))
+        table = found[0]
+    yield f"{event}: tables, and planning them", f"{len(sizes)}, {seconds:.2f} s"
+    yield f"{event}: sent by the coordinator", f"{sum(sizes) * len(seats) / 1e6:,.1f} MB"
+    return table
+
+
 def tables(size: int) -> Iterator[tuple[str, str]]:
     ids = [MemberId(f"node-{number:08x}#{number:016x}") for number in range(size)]
     seats = [
         MemberEntry(one, f"{n:032x}", address_of(n), host=f"host{n}") for n, one in enumerate(ids)
     ]
-    planner = Planner(ids[0], PARTITIONS_PER_MEMBER * size)
-    first, _ = next_table(planner, seats[:-1], None)
-    table, costs = first, []
-    while (found := next_table(planner, seats, table))[0] is not table:
-        table = found[0]
-        costs.append(found[1])
+    planner, first = Planner(ids[0], PARTITIONS_PER_MEMBER * size), None
+    while (found := next_table(planner, seats[:-1], first))[0] is not first:
+        first = found[0]
+    yield "a whole table", f"{len(msgspec.msgpack.encode(first)) / 1e3:,.0f} kB"
+    yield "planning a round without a change", f"{found[1] * 1e3:,.0f} ms"
+    joined = yield from settle(planner, seats, first, "a join")
     moved = sum(
         len({*new.holders} - {*old.holders})
-        for old, new in zip(first.assignments, table.assignments, strict=True)
+        for old, new in zip(first.assignments, joined.assignments, strict=True)
     )
-    assert moved >= len(table.held_by(ids[-1])) > 0, "the new member has no share"
-    began = process_time()
-    encoded = msgspec.msgpack.encode(table)
-    assert msgspec.msgpack.decode(encoded, type=Table) == table
-    yield "a table", f"{len(encoded) / 1e3:,.0f} kB"
-    yield "encoding and decoding it", f"{(process_time() - began) * 1e3:,.1f} ms"
-    yield "a join: tables, replicas moved", f"{len(costs)}, {moved}"
-    yield "a join: planning all its tables", f"{sum(costs):.2f} s"
-    yield (
-        "a join: tables sent by the coordinator",
-        f"{len(costs) * size * len(encoded) / 1e6:,.0f} MB",
-    )
-    yield "planning a round without a change", f"{found[1] * 1e3:,.0f} ms"
+    assert moved >= len(joined.held_by(ids[-1])) > 0, "the new member has no share"
+    yield "a join: replicas moved", str(moved)
+    del seats[size // 2]
+    assert not (yield from settle(planner, seats, joined, "a crash")).under_replicated()
+
+
+def nodes(size: int) -> Iterable[tuple[str, str]]:
+    figures, values = {}, {f"key {number}": number for number in range(KEYS)}
+
+    async def measure(cluster: TestCluster) -> None:
+        await cluster.members[0].map("m").set_many(values)
+        events = {"a join": cluster.add_member, "a crash": partial(cluster.kill, size // 2)}
+        for name, event in events.items():
+            began_at = cluster.now()
+            await event()
+            await cluster.wait_for_convergence()
+            figures[f"{name}: until all replicas are in place"] = (
+                f"{cluster.now() - began_at:.1f} s"
+            )
+            found = await cluster.members[-1].map("m").get_many(values)
+            figures[f"{name}: entries kept"] = f"{len(found.items() & values.items())} of {KEYS}"
+
+    logging.disable()
+    run_cluster(measure, size=size - 1)
+    return figures.items()
 
 
 def gossip(size: int) -> Iterator[tuple[str, str]]:
@@ -101,18 +135,30 @@ def gossip(size: int) -> Iterator[tuple[str, str]]:
     yield f"gossip: until all know of a silent crash, median of {CRASHES}", f"{seconds:.1f} s"
 
 
+PARTS = {
+    "tables": (tables, [200, 2000, 10_000]),
+    "gossip": (gossip, [200, 2000]),
+    "nodes": (nodes, [20, 200]),
+}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("members", type=int, nargs="*", default=[200, 2000])
-    sizes, cells = parser.parse_args().members, defaultdict(list)
-    gc.disable()  # One process holds the views of all members.
-    for size in sizes:
-        for name, figure in (*tables(size), *gossip(size)):
-            cells[name].append(figure)
-    print(f"| members | {' | '.join(f'{size:,}' for size in sizes)} |")
-    print("| --- " * (len(sizes) + 1) + "|")
-    for name, figures in cells.items():
-        print(f"| {name} | {' | '.join(figures)} |")
+    parser.add_argument("part", nargs="?", choices=PARTS)
+    parser.add_argument("members", type=int, nargs="*")
+    asked = parser.parse_args()
+    for part in [asked.part] if asked.part else PARTS:
+        (measure, sizes), cells = PARTS[part], defaultdict(list)
+        sizes = asked.members or sizes
+        gc.set_threshold(1_000_000)  # One process holds the views of all members.
+        for size in sizes:
+            for name, figure in measure(size):
+                cells[name].append(figure)
+        print(f"| {part}: members | {' | '.join(f'{size:,}' for size in sizes)} |")
+        print("| --- " * (len(sizes) + 1) + "|")
+        for name, figures in cells.items():
+            print(f"| {name} | {' | '.join(figures)} |")
+        print()
 
 
 if __name__ == "__main__":

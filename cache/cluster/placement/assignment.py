@@ -15,12 +15,14 @@ count as one zone. A member without a host counts as a host of its own.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
+from itertools import islice
 from math import ceil
 from typing import Final
 
+from sortedcontainers import SortedList
 from xxhash import xxh3_64_intdigest
 
 from cache.cluster.ids import MemberId
@@ -29,6 +31,12 @@ from cache.cluster.placement.shares import replica_shares
 
 _FULL: Final = 1e9
 """Added to the pressure of a member at its cap: above any quotient of load and share."""
+
+_CHOICES: Final = 32
+"""The members of a zone among which a hash chooses, so a replica costs the same in any cluster."""
+
+_Rank = tuple[float, int, int]
+"""A member's pressure, a hash that shuffles equal ones, and its number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,8 +91,9 @@ class _Layout:
         self._hosts = _numbered(host_names)
         self._replica_count = replica_count
         self._zones_needed = min(replica_count, max(self._zones) + 1)
-        self._hosts_needed = min(replica_count, max(self._hosts) + 1)
-        self._flat = self._zones_needed == 1 and max(self._hosts) + 1 == len(takers)
+        self._host_total = max(self._hosts) + 1
+        self._hosts_needed = min(replica_count, self._host_total)
+        self._flat = self._zones_needed == 1 and self._host_total == len(takers)
         weights = [taker.weight for taker in takers]
         fractions = replica_shares(weights, self._zones, self._hosts, replica_count)
         self.shares = [part * partition_count for part in fractions]
@@ -113,38 +122,36 @@ class _Layout:
         caps = [ceil(share) for share in self.shares]
         quotas = [float(share) for share in self.shares]
 
-        def pressure(member: int) -> float:
+        def rank(member: int) -> _Rank:
             load = self.loads[member]
-            return load / quotas[member] + (_FULL if load >= caps[member] else 0.0)
+            pressure = load / quotas[member] + (_FULL if load >= caps[member] else 0.0)
+            return pressure, xxh3_64_intdigest(self._seeds[member], load), member
 
-        pressures = [pressure(member) for member in range(len(quotas))]
+        zones: list[SortedList[_Rank]] = [SortedList() for _ in set(self._zones)]
+        for member, zone in enumerate(self._zones):
+            zones[zone].add(rank(member))
         for partition, row in enumerate(self.rows):
             while len(row) < self._replica_count:
-                pool = self._pool(row)
-                lowest = min([pressures[member] for member in pool])
-                tied = [member for member in pool if pressures[member] == lowest]
-                member = tied[0]
-                if len(tied) > 1:
-                    member = max(tied, key=lambda m: xxh3_64_intdigest(self._seeds[m], partition))
+                pool = self._pool(row, zones)
+                lowest = min(pool)[0]
+                tied = [member for its, _, member in pool if its == lowest]
+                member = max(tied, key=lambda m: xxh3_64_intdigest(self._seeds[m], partition))
+                zones[self._zones[member]].remove(rank(member))
                 row.append(member)
                 self.loads[member] += 1
                 self._held[member][partition] = None
                 self._fresh[member][partition] = None
-                pressures[member] = pressure(member)
+                zones[self._zones[member]].add(rank(member))
 
-    def _pool(self, row: list[int]) -> list[int]:
-        """Return the members that may get the next replica of `row`."""
-        everybody = range(len(self._seeds))
-        if not self._flat:
-            used_zones = [self._zones[member] for member in row]
-            pool = [member for member in everybody if self._zones[member] not in used_zones]
-            if pool:
-                return pool
-            used_hosts = [self._hosts[member] for member in row]
-            pool = [member for member in everybody if self._hosts[member] not in used_hosts]
-            if pool:
-                return pool
-        return [member for member in everybody if member not in row]
+    def _pool(self, row: list[int], zones: Sequence[Iterable[_Rank]]) -> list[_Rank]:
+        """Return members that may get the next replica of `row`: those of least pressure in each zone."""
+        used_zones = {self._zones[member] for member in row}
+        unused = [zone for number, zone in enumerate(zones) if number not in used_zones]
+        has_unused_host = self._host_count(row) < self._host_total
+        places = self._hosts if has_unused_host else range(len(self._hosts))
+        used = {places[member] for member in row}
+        free = ((one for one in zone if places[one[2]] not in used) for zone in unused or zones)
+        return [one for zone in free for one in islice(zone, _CHOICES)]
 
     def _wasteful(self, row: list[int]) -> bool:
         """Return whether `row` has too many replicas, or can no longer span enough zones and hosts."""

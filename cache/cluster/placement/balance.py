@@ -45,8 +45,9 @@ def _give_directly(
 ) -> None:
     """Take every path of one step from a load over `upper` to one under `lower`."""
     full = [load >= limit for load, limit in zip(loads, lower, strict=True)]
+    open_count = full.count(False)
     for giver in _over(loads, upper):
-        if all(full):
+        if not open_count:
             return
         given = None
         for taker, item in steps(giver, full):
@@ -56,6 +57,7 @@ def _give_directly(
                 loads[giver] -= 1
                 loads[taker] += 1
                 full[taker] = loads[taker] >= lower[taker]
+                open_count -= full[taker]
                 if loads[giver] <= upper[giver]:
                     break
 

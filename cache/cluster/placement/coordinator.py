@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -17,6 +17,7 @@ from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.service import MembershipService
 from cache.cluster.net.messages import Reply, Request
 from cache.cluster.net.rpc import Peer, RpcEndpoint
+from cache.cluster.placement.differences import difference
 from cache.cluster.placement.messages import (
     Accept,
     Accepted,
@@ -147,7 +148,7 @@ class Coordinator:
         plan = self._planner.plan(verdict, survey, table_id, self._clock.monotonic() + offset)
         if plan.table is not verdict.base:
             self._version = version + 1  # A version names one table.
-            if not await self._accept(plan, addresses, offset):
+            if not await self._accept(plan, verdict.base or Table(), survey, offset):
                 return False
             _log(plan.table, verdict, survey)
         await self._ask(addresses, replace(commit, table_id=plan.table.id))
@@ -212,15 +213,23 @@ class Coordinator:
         replies = await self._ask(unknown, RenewLease(0))
         return {at: one.member for at, (one, _) in replies.items() if isinstance(one, Renewed)}
 
-    async def _accept(self, plan: TablePlan, addresses: list[Address], offset: float) -> bool:
+    async def _accept(self, plan: TablePlan, base: Table, survey: Survey, offset: float) -> bool:
         """Have all members store a table, and wait until no other can be using a lease."""
+        groups: dict[bool, list[Address]] = {}
+        for report in survey.reports.values():
+            groups.setdefault(report.table_id == base.id, []).append(report.entry.address)
+        changes = [
+            (addresses, difference(base if has_base else Table(), plan.table))
+            for has_base, addresses in groups.items()
+        ]
 
         async def longest_lease() -> float | None:
-            replies = await self._ask(
-                addresses, Accept(plan.table, self._clock.monotonic() + offset)
-            )
+            now, messages = self._clock.monotonic() + offset, dict[Address, Request]()
+            for addresses, change in changes:
+                messages |= dict.fromkeys(addresses, Accept(change, now))
+            replies = await self._ask_each(messages)
             leases = [one.lease for one, _ in replies.values() if isinstance(one, Accepted)]
-            return max(leases) if len(leases) == len(addresses) else None
+            return max(leases) if len(leases) == len(survey.reports) else None
 
         lease = await longest_lease()
         if lease is not None and plan.must_wait:
@@ -232,27 +241,30 @@ class Coordinator:
     async def _ask(
         self, addresses: Collection[Address], message: Request
     ) -> dict[Address, tuple[Reply, float]]:
+        doubted = self._placement.doubted_addresses() if isinstance(message, Prepare) else ()
+        return await self._ask_each(dict.fromkeys(addresses, message), doubted)
+
+    async def _ask_each(
+        self, messages: Mapping[Address, Request], doubted: Collection[Address] = ()
+    ) -> dict[Address, tuple[Reply, float]]:
         """Return the responses that arrive in time, each with the instant of its arrival."""
         replies: dict[Address, tuple[Reply, float]] = {}
         local = self._membership.local()
-        doubted = self._placement.doubted_addresses() if isinstance(message, Prepare) else ()
 
         def take(address: Address, call: asyncio.Future[Reply]) -> None:
             if not call.cancelled() and call.exception() is None:
                 replies[address] = call.result(), self._clock.monotonic()
 
         calls = []
-        for address in addresses:
+        for address, message in messages.items():
             if address != local.address:
                 timeout = self._timing.tick if address in doubted else self._timing.lease
                 calls.append(self._rpc.call(address, message, timeout=timeout, anybody=True))
                 calls[-1].add_done_callback(partial(take, address))
                 self._rpc.flush(address)
-        if local.address in addresses:
+        if (own := messages.get(local.address)) is not None:
             with suppress(CacheError):
-                reply = self._placement.handlers()[type(message)](
-                    message, Peer(local.id, local.address)
-                )
+                reply = self._placement.handlers()[type(own)](own, Peer(local.id, local.address))
                 replies[local.address] = reply, self._clock.monotonic()
         if calls:
             await asyncio.wait(calls)

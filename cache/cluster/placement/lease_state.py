@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from cache.cluster.ids import Address, MemberId
 from cache.cluster.membership.discovery.listing import CONFIRMED, Listing
+from cache.cluster.placement.differences import TableDifference, applied
 from cache.cluster.placement.messages import Commit, MemberReport, Prepare
 from cache.cluster.placement.table import MemberEntry, Table
 from cache.cluster.placement.timing import DRIFT, Timing
@@ -86,6 +87,15 @@ class LeaseState:
     def note_caught_up(self, joiners: Iterable[MemberId]) -> None:
         """Note that a report calls these replicas complete. From now on they may succeed this owner."""
         self._caught_up.update(joiners)
+
+    def table_after(self, change: TableDifference) -> Table | None:
+        """Return the table that a difference stands for, or None if this member lacks its base."""
+        stored = self.stored or Table()
+        if stored.id == change.head.id:  # A round that waits for leases sends it twice.
+            return stored
+        if change.base not in (0, stored.id):
+            return None
+        return applied(stored if change.base else Table(), change)
 
     def accept(self, table: Table) -> bool:
         """Keep a table. Return False if another round has overtaken it."""

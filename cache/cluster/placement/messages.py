@@ -20,6 +20,7 @@ from cache.cluster.net.messages import (
     Request,
     Seconds,
 )
+from cache.cluster.placement.differences import TableDifference
 from cache.cluster.placement.table import MemberEntry, Number, Table, Version
 
 Partition = Annotated[int, Meta(ge=0, lt=65_536)]
@@ -68,7 +69,8 @@ class MemberReport(Reply, frozen=True, tag=31):
 class Accept(InternalRequest, frozen=True, tag=32):
     """Requests that a member keep a table, and give up what that takes from it. It responds `Accepted`."""
 
-    table: Table
+    table: TableDifference
+    """It starts from the table in the member's report, or from none."""
     now: Instant
 
 

@@ -225,12 +225,13 @@ class _Draft:
         survive, assignments = functools.cache(self._survive), []
         caught_up: dict[int, list[MemberId]] = {}
         healed: set[int] = set()
+        owners = dict(enumerate(one.owner for one in self._base.assignments))
         for member, report in self._owners.items():
-            owned = set(self._base.owned_by(member)) if report.caught_up or report.healed else set()
-            healed |= owned.intersection(report.healed)
+            healed.update(one for one in report.healed if owners.get(one) == member)
             for joiner, partitions in report.caught_up.items():
-                for partition in owned.intersection(partitions):
-                    caught_up.setdefault(partition, []).append(joiner)
+                for partition in partitions:
+                    if owners.get(partition) == member:
+                        caught_up.setdefault(partition, []).append(joiner)
         for partition, old in enumerate(self._base.assignments):
             assignment = replace(old, healing=()) if partition in healed else old
             if partition in caught_up:
@@ -260,7 +261,7 @@ class _Draft:
             for one in assignment.healing
         )
         sources = {one.source for one in healing}
-        if not replicas or not sources <= self._present | self.awaited:
+        if not replicas or sources - self._present - self.awaited:
             return Assignment()
         joining = _without(self._renamed(_without(assignment.holders, lagging)), replicas)
         goes_on = (

@@ -100,7 +100,11 @@ def _is_quorum(voters: Configuration, table: Table, survey: Survey) -> bool:
     missing = [one for one in voters if not survey.vote_of(one, table)]
     if any(one.member not in survey.witnessed for one in missing):
         # Another side may take a voter for removed once the source has dropped it.
-        missing = [one for one in voters if one in missing or _is_in_doubt(one, table, survey)]
+        missing = [
+            one
+            for one in voters
+            if not survey.vote_of(one, table) or _is_in_doubt(one, table, survey)
+        ]
     if 2 * len(missing) != len(voters):
         return 2 * len(missing) < len(voters)
     # Of two halves, only one has the first voter. The other serves instead if it has seen that process end.

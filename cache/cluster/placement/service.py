@@ -260,10 +260,11 @@ class Placement:
 
     def _on_accept(self, message: Accept, peer: Peer) -> Reply:
         self._require_member(peer)
-        if len(message.table.assignments) != self._config.partition_count:
-            raise RemoteProtocolError(f"a table of {len(message.table.assignments)} partitions")
         lease_state, had_table = self.lease_state, self.lease_state.effective is not None
-        if not lease_state.accept(message.table):
+        table = lease_state.table_after(message.table)
+        if table is not None and len(table.assignments) != self._config.partition_count:
+            raise RemoteProtocolError(f"a table of {len(table.assignments)} partitions")
+        if table is None or not lease_state.accept(table):
             raise NotOwnerError("another round has overtaken this one")
         if lease_state.effective is not None:
             self.follow_time(message.now)
@@ -272,7 +273,7 @@ class Placement:
                 self._holder.on_table(None)
             self._member_store.store.set_time(message.now)
         self._holder.on_leases()
-        self._member_store.keep(message.table)
+        self._member_store.keep(table)
         return Accepted(self.timing.lease)
 
     def _on_commit(self, message: Commit, peer: Peer) -> Reply:

@@ -12,6 +12,8 @@ has an integer solution.
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Sequence
 from fractions import Fraction
 
@@ -24,25 +26,29 @@ def water_fill(
     Returns the parts min(max(level * weight, low), high) for the one level where they add up to `total`,
     which must lie between the sum of the lows and the sum of the highs.
     """
-    bounds = list(zip(weights, lows, highs, strict=True))
     assert sum(lows) <= total <= sum(highs), "the bounds leave no split"
+    if len(weights) == 1:
+        return [total]
+    bounds = list(zip(weights, lows, highs, strict=True))
+    counts = Counter(bounds)  # Most members are alike, and fractions are slow.
 
-    def parts(level: Fraction) -> list[Fraction]:
-        return [min(max(level * w, Fraction(low)), Fraction(high)) for w, low, high in bounds]
+    def parts(level: Fraction) -> dict[tuple[int, int, int], Fraction]:
+        return {
+            (w, low, high): min(max(level * w, Fraction(low)), Fraction(high))
+            for w, low, high in counts
+        }
 
-    levels = sorted(Fraction(bound, w) for w, low, high in bounds for bound in (low, high))
-    first, last = 0, len(levels) - 1  # parts(levels[first]) adds up to at most `total`.
-    while first < last:
-        middle = (first + last + 1) // 2
-        if sum(parts(levels[middle])) <= total:
-            first = middle
-        else:
-            last = middle - 1
-    level = levels[first]
-    rest = total - sum(parts(level))
-    if rest:  # Between two levels the sum grows by the weights that are not at a bound.
-        level += rest / sum(w for w, low, high in bounds if low <= level * w < high)
-    return parts(level)
+    def filled(level: Fraction) -> Fraction:
+        return Fraction(sum(counts[one] * part for one, part in parts(level).items()))
+
+    levels = sorted({Fraction(bound, w) for w, low, high in counts for bound in (low, high)})
+    level = levels[bisect_right(levels, total, key=filled) - 1]
+    # Between two levels the sum grows by the weights that are not at a bound.
+    if rest := total - filled(level):
+        level += rest / sum(
+            w * count for (w, low, high), count in counts.items() if low <= level * w < high
+        )
+    return list(map(parts(level).__getitem__, bounds))
 
 
 def replica_shares(
