@@ -1,4 +1,4 @@
-"""A consistent map of three hosts beside three etcd members. Both flush their logs.
+"""A consistent map and jobs on three hosts, beside three etcd members. Both flush their logs.
 
 Our caller is a worker of the first host, whichever member leads. etcd's caller talks to its leader, over
 gRPC with messages that are encoded by hand, which is its cheapest client in Python.
@@ -16,6 +16,7 @@ from typing import Any
 import cache
 from benchmarks import inputs
 from benchmarks.row import Case, Row, free_port, until
+from benchmarks.rows import jobs
 from benchmarks.rows.hosts import worker_url
 from benchmarks.trials import AsyncCalls, Calls, wait
 
@@ -95,6 +96,11 @@ def use(store: Any, case: Case, *, writes: bool, in_flight: int) -> Calls:
     return kind(lambda key: store.set(key, entries[key]), keys, check)
 
 
+def our_submit(case: Case) -> Calls:
+    submit = jobs.ours(case, workers=0, url_of=partial(worker_url, is_on_disk=True))
+    return jobs.submit_one(submit, case)
+
+
 ROWS = [
     Row(
         f"consistent map: {feature}",
@@ -113,4 +119,21 @@ ROWS = [
         ("`set`", True, 1),
         ("`set`, 64 at once", True, 64),
     ]
+]
+ROWS += [
+    Row(
+        "jobs: `submit`",
+        "worker",
+        (100, 1000),
+        "bytes",
+        ours=our_submit,
+        peers={
+            "a put of etcd": lambda case: use(
+                Etcd(case, is_async=False), case, writes=True, in_flight=1
+            )
+        },
+        hosts=3,
+        goal=1,
+        seconds=0.12,
+    )
 ]

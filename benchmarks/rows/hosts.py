@@ -248,6 +248,7 @@ ROWS = [
     worker("`set`", work=work.set_, goal=0.65, **SMALL),
     worker("`incr`", work=work.incr, goal=0.65, **BATCHES),
     worker("`set_many`", work=work.set_many, goal=0.8, **BATCHES),
+    worker("a free lock", work=work.lock, **BATCHES),
     client_read("`get`", work=work.get, **SMALL),
     client_read("`get_many`", work=work.get_many, **BATCHES),
     client("`get` of a large value", work=work.get, bound=round_trips.read, **LARGE),

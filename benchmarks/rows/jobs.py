@@ -71,12 +71,13 @@ def ours(
     steps: int = 0,
     is_async: bool = False,
     on_postgres: bool = False,
+    url_of: Callable[[Case], str] = our_url,
 ) -> Callable[[Any], Any]:
     """Return the submit, as each side does."""
     if on_postgres:
         app = App(f"{case.shared(postgres)}/postgres", name=case.disk.name)
     else:
-        app = App(our_url(case))
+        app = App(url_of(case))
 
     @app.task(name="step")
     async def step(number: int) -> int:

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import itertools
 import pickle
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -20,8 +21,8 @@ from benchmarks.trials import Calls
 
 GROUP = 10
 """The entries that `find` returns, and that have one tag."""
-INDEXED_MAX = 100_000
-"""A larger map has no index, because no row would use it."""
+ENTRY_BYTES = 160
+"""The limit of a cache that evicts, for each key that it is given."""
 
 
 def entry(number: int) -> tuple[str, dict[str, Any]]:
@@ -117,13 +118,13 @@ class OnDiskcache:
             self._store.set(key, 0, tag=tag)
 
 
-def filled_place(case: Case, kind: Any, size: int) -> Any:
-    kind(place := kind.create(case)).fill(size, is_indexed=size <= INDEXED_MAX)
+def filled_place(case: Case, kind: Any, size: int, is_indexed: bool) -> Any:
+    kind(place := kind.create(case)).fill(size, is_indexed=is_indexed)
     return place
 
 
-def filled(kind: Any) -> Callable[[Case], Any]:
-    return lambda case: kind(case.shared(filled_place, kind, case.size))
+def filled(kind: Any, *, is_indexed: bool = False) -> Callable[[Case], Any]:
+    return lambda case: kind(case.shared(filled_place, kind, case.size, is_indexed))
 
 
 def get(store: Any, case: Case) -> Calls:
@@ -143,6 +144,24 @@ def size_after_set(store: Any, case: Case) -> Calls:
         list(map(entry, case.random.sample(range(case.size), 1000))),
         lambda _, results: results[1] == case.size,
     )
+
+
+def overwrite(store: Any, case: Case) -> Calls:
+    entries = list(map(entry, case.random.sample(range(case.size), min(case.size, 100_000))))
+    return Calls(lambda it: store.set(*it), entries, lambda it, _: store.get(it[0]) == it[1])
+
+
+def evict(store: Any, case: Case) -> Calls:
+    """Write new keys to a cache that has reached its limit."""
+    store.fill(case.size, is_indexed=False)
+    assert store.size() < case.size, "nothing was evicted"
+    entries = map(entry, itertools.count(case.size))
+    return Calls(lambda it: store.set(*it), entries, lambda *_: store.size() < case.size)
+
+
+def bounded_redis(case: Case) -> OnRedis:
+    limit = ("--maxmemory", case.size * ENTRY_BYTES, "--maxmemory-policy", "allkeys-lru")
+    return OnRedis(f"redis://127.0.0.1:{stores.redis_server(case, *limit)}")
 
 
 def scan(store: Any, case: Case) -> Calls:
@@ -186,13 +205,29 @@ large = partial(
     is_costly=True,
 )
 
+huge = partial(large, sizes=(100_000, 1_000_000))
+
 ROWS = [
-    large("first `get` of a key", work=get, sizes=(100_000, 1_000_000)),
-    large("`size`", work=size, sizes=(100_000, 1_000_000)),
+    huge("first `get` of a key", work=get),
+    huge("`set` in a large map", work=overwrite),
+    huge(
+        "`set` that evicts",
+        ours=lambda case: Ours(
+            f"{Ours.create(case)}&limits.memory_bytes_max={case.size * ENTRY_BYTES}"
+        ),
+        peers={"redis-py": bounded_redis},
+        work=evict,
+    ),
+    huge("`size`", work=size),
     large("`set`, `size`", work=size_after_set),
-    large("`scan`", work=scan, rounds=3),
-    large("`find` of 10", work=find, peers={"redis-py": filled(OnRedis)}),
-    large("`invalidate_tags` of 10", work=invalidate, seconds=10),
+    huge("`scan`", work=scan, rounds=3),
+    large(
+        "`find` of 10",
+        ours=filled(Ours, is_indexed=True),
+        peers={"redis-py": filled(OnRedis, is_indexed=True)},
+        work=find,
+    ),
+    huge("`invalidate_tags` of 10", work=invalidate, seconds=10),
     large(
         "`clear`",
         ours=lambda case: Ours(Ours.create(case)),
