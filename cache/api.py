@@ -407,14 +407,14 @@ class Cache(Generic[V]):
                 Integer keys are matched by their digits.
             batch: keys to look at in one step, 1 to 10,000.
         """
-        async for page in all_keys.scan(self._view, prefix, match, batch):
-            for key in page.values():
+        async for _, keys in all_keys.scan(self._view, prefix, match, batch):
+            for key in keys:
                 yield key
 
     async def size(self) -> int:
         """Return the number of keys, which is no snapshot at one instant. A namespace scans for it."""
         if self._view.prefix:
-            return sum([len(page) async for page in all_keys.scan(self._view, "", None, BATCH)])
+            return sum([len(page) async for page, _ in all_keys.scan(self._view, "", None, BATCH)])
         return await all_keys.size(self._handle)
 
     async def clear(self, *, delete_rows: bool = False) -> int:
@@ -539,10 +539,11 @@ class Cache(Generic[V]):
         self, prefix: str = "", *, match: str | None = None, batch: int = BATCH
     ) -> AsyncIterator[tuple[Key, V]]:
         """Yield the keys of `scan`, each with its value."""
-        async for page in all_keys.scan(self._view, prefix, match, batch):
+        async for page, keys in all_keys.scan(self._view, prefix, match, batch):
+            inner = dict(zip(page, keys, strict=True))
             async for key, encoded in all_keys.values_of(self._handle, dict.fromkeys(page), batch):
                 if (value := self._handle.decoded(encoded, UNKNOWN)) is not UNKNOWN:
-                    yield page[key], value
+                    yield inner[key], value
 
     async def add_index(self, path: str, *, name: str | None = None) -> None:
         """Index a field of the dictionaries in this cache for `find`. Adding it again changes nothing.

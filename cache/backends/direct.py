@@ -237,7 +237,10 @@ class DirectBackend(InTurn):
 
     async def run_parts(self, operations: Sequence[Wide]) -> list[tuple[Wide, Any]]:
         """Run operations one after the other, and let the event loop turn between long ones."""
-        done, turned_at = [], self.monotonic()  # Any: their results
+        done: list[tuple[Wide, Any]] = []  # Any: their results
+        if operations and operations[0].is_lasting and self.is_running:
+            done, operations = self.store.recalled(operations)
+        turned_at = self.monotonic()
         for operation in operations:
             done.append((operation, await self.run(operation)))
             if operation.writes and self.monotonic() > turned_at + TURN_SECONDS:

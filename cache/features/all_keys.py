@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ from cache.features.loads.bypass import note_tags
 from cache.features.loads.operations import RevokeLoads
 from cache.features.views import View
 from cache.store.eviction import Purge
-from cache.values.codec import decode_key, encode_key, is_collection
+from cache.values.codec import decode_keys, encode_key, is_collection
 from cache.values.globs import check_pattern, key_matcher
 from cache.values.keys import Key, check_tags, has_prefix
 
@@ -28,17 +28,21 @@ BATCH_MAX: Final = 10_000
 
 async def scan(
     view: View, prefix: str, match: str | None, batch: int
-) -> AsyncIterator[dict[bytes, Key]]:
-    """Yield the keys of a view that match, a page at a time, each by its encoding in the whole map."""
+) -> AsyncGenerator[tuple[Sequence[bytes], Sequence[Key]]]:
+    """Yield the keys of a view that match, a page at a time, after their encodings in the whole map."""
     matches = None if match is None else key_matcher(check_pattern(match))
     async for page in view.handle.pages(view.prefix + prefix, check_batch(batch)):
-        keys = dict(zip(page, map(decode_key, page), strict=True))
-        if view.prefix:  # A prefix that begins with NUL also finds integers.
-            inner = ((encoded, view.inner(key)) for encoded, key in keys.items())
-            keys = {encoded: key for encoded, key in inner if has_prefix(key, prefix)}
-        if matches is not None:
-            keys = {encoded: key for encoded, key in keys.items() if matches(encode_key(key))}
-        yield keys
+        keys = decode_keys(page)
+        if not view.prefix and matches is None:
+            yield page, keys
+            continue
+        kept = {
+            encoded: key
+            for encoded, key in zip(page, map(view.inner, keys), strict=True)
+            if has_prefix(key, prefix)  # A prefix that begins with NUL also finds integers.
+            if matches is None or matches(encode_key(key))
+        }
+        yield [*kept], [*kept.values()]
 
 
 async def values_of(
@@ -64,7 +68,7 @@ async def values_of(
 async def size(handle: Handle) -> int:
     """Return the number of keys. It is a sum over the map's parts, not a snapshot at one instant."""
     backend = handle.backend
-    sizes = await backend.run_parts([Size(part) for part in backend.parts(handle.name)])
+    sizes = await backend.run_parts([*map(Size, backend.parts(handle.name))])
     counts = [totals.entries for _, (totals, seconds) in sizes if seconds > 0]
     if len(counts) < len(sizes):
         doubtful = [one for one, (_, seconds) in sizes if seconds <= 0]

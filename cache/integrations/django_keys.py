@@ -29,8 +29,8 @@ async def clear_prefix(view: View, prefix: str, version: object, starts: Iterabl
     is_own = re.compile(f"{re.escape(prefix)}:{spared}{versions}").match
     if not any(one.startswith(f"{version}:") for one in longer):
         await all_keys.clear(handle, f"{prefix}:{version}:")  # It is faster than the scan.
-    async for page in all_keys.scan(view, f"{prefix}:", None, all_keys.BATCH):
-        own = (key for key in page.values() if isinstance(key, str) and is_own(key))
+    async for _, keys in all_keys.scan(view, f"{prefix}:", None, all_keys.BATCH):
+        own = (key for key in keys if isinstance(key, str) and is_own(key))
         handle.deletes += sum(await run_each(backend, [DropEntry(view.at(key)) for key in own]))
 
 

@@ -157,8 +157,8 @@ class Files:
         self.recent: dict[str, dict[str | bytes, Remembered]] = {}
         self.recent_bytes = 0
         self.drafts: dict[int, Draft] = {}
-        self.lasting: list[tuple[object, int, float, Any]] = [(None, 0, 0.0, None)] * SHARDS
-        """For each shard: the last lasting operation, its stamp, when it ends, and its result."""
+        self.lasting: list[tuple[int, float, Any]] = [(0, -math.inf, None)] * SHARDS
+        """For each shard: a stamp, an end, and the last lasting operation with its result."""
         seat = life.seats.seat if life else 0
         self.shards = [_Shard(number, seat, self.header) for number in range(SHARDS)]
         self.is_closed = False
@@ -309,7 +309,8 @@ class Files:
                 rows.numbers.clear()
             raise
         finally:
-            shard.connection.set_progress_handler(None)
+            if locks:
+                shard.connection.set_progress_handler(None)
         return result
 
     def _require_current(self, shard: _Shard) -> None:

@@ -8,13 +8,13 @@ import math
 import os
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from contextvars import Context
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import apsw
 
@@ -62,6 +62,7 @@ from cache.values.keys import Key, memory_of
 logger = GuardedLogger(__name__)
 
 R = TypeVar("R")
+Lasting = TypeVar("Lasting", bound=Operation[Any])  # Any: of every result
 
 TRUST_SECONDS: Final = 0.01
 """Seconds for which a process uses its files without checking that they still exist.
@@ -296,14 +297,30 @@ class Store:
     def recall(self, operation: Operation[R]) -> R:
         """Like `run`, for a lasting operation. It is remembered as `Files.peek` describes for a row."""
         files, moment, shard = self.files, self.monotonic(), operation.at[2] >> SHARD_SHIFT
-        stamp = files.header.stamps[SHARD_STAMPS + shard]
-        known, known_stamp, until, result = files.lasting[shard]
-        if stamp != known_stamp or known != operation or not until > moment < files.trusted_until:
-            is_quiet = files.header.is_quiet(shard)
-            result = self.run(operation)
-            if is_quiet:
-                files.lasting[shard] = operation, stamp, moment + operation.lasts(result), result
-        return result  # type: ignore[no-any-return]
+        stamp, is_quiet = files.header.stamps[SHARD_STAMPS + shard], files.header.is_quiet(shard)
+        result = self.run(operation)
+        if is_quiet:
+            files.lasting[shard] = stamp, moment + operation.lasts(result), (operation, result)
+        return result
+
+    def recalled(
+        self, operations: Sequence[Lasting]
+    ) -> tuple[list[tuple[Lasting, Any]], list[Lasting]]:
+        """Return the operations whose result of `recall` still holds, each with it, and the others."""
+        if self.files.trusted_until <= self.monotonic():
+            with suppress(BusyError):
+                self.check()
+        files, moment = self.files, self.monotonic()
+        if files.trusted_until <= moment:
+            return [], list(operations)
+        stamps, lasting, known, others = files.header.stamps[SHARD_STAMPS:], files.lasting, [], []
+        for operation in operations:
+            stamp, until, outcome = lasting[shard := operation.at[2] >> SHARD_SHIFT]
+            if stamp == stamps[shard] and moment < until and outcome[0] == operation:
+                known.append(outcome)
+            else:
+                others.append(operation)
+        return known, others
 
     def peek(self, name: str, key: Key) -> bytes | None:
         """Return the encoded value of a key, None if it is absent, or `UNKNOWN`. This never waits.

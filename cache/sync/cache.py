@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Iterable, MutableMapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Never, Self, TypeVar, Unpack, overload
 
@@ -261,14 +261,19 @@ def _quick_set(cache: Cache[Any], set_here: Callable[..., None]) -> Callable[...
     """Return a blocking `set` that needs no coroutine for a plain write."""
     view = cache._view
 
-    def set_(key: Key, value: object, *misplaced: Never, **options: Any) -> bool:
-        seconds, tags = view.ttl, ()
-        if misplaced or (options and not options.keys() <= {"ttl", "tags"}):
-            return drive(cache.set(key, value, *misplaced, **options))
-        if options:
-            seconds = view.seconds(options.get("ttl", DEFAULT))
-            tags = check_tags(given) if (given := options.get("tags")) else ()  # type: ignore[assignment]
-        set_here(view.outer(key) if view.prefix else key, value, seconds, tags)
+    def set_(
+        key: Key,
+        value: object,
+        *misplaced: Never,
+        ttl: Ttl = DEFAULT,
+        tags: Iterable[str] = (),
+        **others: Any,
+    ) -> bool:
+        if misplaced or others:
+            return drive(cache.set(key, value, *misplaced, ttl=ttl, tags=tags, **others))
+        seconds = view.ttl if ttl is DEFAULT else view.seconds(ttl)
+        checked = check_tags(tags) if tags else ()
+        set_here(view.outer(key) if view.prefix else key, value, seconds, checked)
         return True
 
     return set_

@@ -8,6 +8,7 @@ from functools import wraps
 from typing import Any, Final, Generic
 
 from cache.api import Cache
+from cache.features.all_keys import BATCH, scan
 from cache.features.drivers import drive
 from cache.sync.engines import Engine, iterate
 from cache.values.entries import V
@@ -66,6 +67,20 @@ def _iterating(method: Method) -> Method:
     return call
 
 
+def _paging(_: Method) -> Method:
+    def call(
+        self: BlockingMethods[Any],
+        prefix: str = "",
+        *,
+        match: str | None = None,
+        batch: int = BATCH,
+    ) -> Iterator[Any]:
+        for _, keys in iterate(self._engine, [scan(self._cache._view, prefix, match, batch)], 1):
+            yield from keys
+
+    return call
+
+
 def _reading(method: Method) -> Method:
     def call(self: BlockingMethods[Any]) -> Any:
         return self._engine.call(method, self._cache)
@@ -90,7 +105,7 @@ def _derived(name: str, method: Any) -> object:
     elif inspect.iscoroutinefunction(method):
         way = _awaiting
     elif inspect.isasyncgenfunction(method):
-        way = _iterating
+        way = _paging if method is Cache.scan else _iterating  # A key costs less than its step.
     else:
         way = _reading if name in READING_THE_BACKEND else _wrapping
     return wraps(method)(way(method))

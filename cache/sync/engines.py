@@ -172,17 +172,19 @@ async def called(function: Callable[..., R], /, *args: object, **kwargs: object)
     return function(*args, **kwargs)
 
 
-def iterate(engine: Engine, unfinished: list[AsyncGenerator[R]]) -> Iterator[R]:
-    """Yield the results of the one scan in `unfinished`."""
+def iterate(
+    engine: Engine, unfinished: list[AsyncGenerator[R]], step: int = SCAN_KEYS
+) -> Iterator[R]:
+    """Yield the results of the one scan in `unfinished`, taking `step` at a time."""
     try:
         while unfinished:
-            yield from engine.run(_take, unfinished)
+            yield from engine.run(_take, unfinished, step)
     finally:
         for keys in unfinished:
             engine.close_scan(keys)
 
 
-async def _take(unfinished: list[AsyncGenerator[R]]) -> list[R]:
+async def _take(unfinished: list[AsyncGenerator[R]], step: int) -> list[R]:
     """Return the next results of the one scan in `unfinished`, and remove that scan after its last one.
 
     The loop thus frees a finished scan. In the caller's thread, that would run a weakref callback of the
@@ -191,7 +193,7 @@ async def _take(unfinished: list[AsyncGenerator[R]]) -> list[R]:
     taken: list[R] = []
     async for key in unfinished[0]:
         taken.append(key)
-        if len(taken) == SCAN_KEYS:
+        if len(taken) == step:
             return taken
     unfinished.clear()
     return taken

@@ -14,6 +14,7 @@ Between them may stand 9, a length in four bytes, and notes on the enums among t
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
@@ -102,6 +103,16 @@ def encode_key(key: str | bytes | int) -> bytes:
 def key_starts(prefix: bytes) -> tuple[bytes, ...]:
     """Return the possible starts of an encoded key with `prefix`. Integers have only the empty one."""
     return (b"s" + prefix, b"b" + prefix) if prefix else (b"",)
+
+
+def decode_keys(encoded: list[bytes]) -> list[str | bytes | int]:
+    """Return `decode_key` of each. Text keys without a NUL, which most are, take one pass together."""
+    with suppress(UnicodeDecodeError):
+        joined = b"\0".join([b"", *encoded]).decode()
+        keys: list[str | bytes | int] = [*joined.split("\0s")[1:]]
+        if len(keys) == len(encoded) == joined.count("\0"):
+            return keys
+    return list(map(decode_key, encoded))
 
 
 def decode_key(encoded: bytes) -> str | bytes | int:

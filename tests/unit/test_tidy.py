@@ -44,6 +44,7 @@ PURE: Final = (
     "cache.cluster.replication.presence",
     "cache.cluster.placement.assignment",
     "cache.cluster.placement.balance",
+    "cache.cluster.placement.differences",
     "cache.cluster.placement.planning",
     "cache.cluster.placement.quorum",
     "cache.cluster.placement.shares",

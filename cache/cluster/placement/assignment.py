@@ -127,7 +127,7 @@ class _Layout:
             pressure = load / quotas[member] + (_FULL if load >= caps[member] else 0.0)
             return pressure, xxh3_64_intdigest(self._seeds[member], load), member
 
-        zones: list[SortedList[_Rank]] = [SortedList() for _ in set(self._zones)]
+        zones: list[SortedList[_Rank]] = [SortedList() for _ in range(max(self._zones) + 1)]
         for member, zone in enumerate(self._zones):
             zones[zone].add(rank(member))
         for partition, row in enumerate(self.rows):

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Final
 
 from msgspec.msgpack import decode, encode
+from msgspec.structs import replace
 
 from cache.errors import CodecError
 from cache.features.all_keys import check_batch, values_of
@@ -103,6 +104,8 @@ class Find(Operation[Candidates | None], frozen=True):
     """Returns the entries of a part that may match, or None if an index is not built there."""
 
     spans: dict[str, tuple[bytes, bytes]]
+    is_whole: bool = False
+    """Whether it returns any number of keys. Otherwise it returns None in place of more than a few."""
     writes = False
     is_wide = True
 
@@ -113,8 +116,10 @@ class Find(Operation[Candidates | None], frozen=True):
         spans = list(self.spans.values())
         if len(spans) > 1:
             spans.sort(key=lambda one: rows.count_terms(name, one[0], one[1], COUNTED_MAX))
+        if self.is_whole:
+            return rows.values_with_terms(name, spans[0], now, -1, 0)
         found = rows.values_with_terms(name, spans[0], now, FEW, SHORT_BYTES)
-        return found if len(found) < FEW else rows.values_with_terms(name, spans[0], now, -1, 0)
+        return found if len(found) < FEW else None
 
 
 def _definitions(handle: Handle) -> tuple[Backend, At]:
@@ -157,8 +162,20 @@ async def find(
     """Yield the key and the encoded value of each entry that meets all conditions."""
     ranges, batch = ranges_of(conditions, await indexes(handle), handle.name), check_batch(batch)
     spans = {one.path: one.terms() for one in ranges}
-    for part in handle.backend.parts(handle.name):
-        candidates = await _candidates(handle.backend, Find(part, spans))
+    # All parts together, because on several hosts that is one round trip. Large results then come one by one.
+    backend, steps = (
+        handle.backend,
+        [Find(part, spans) for part in handle.backend.parts(handle.name)],
+    )
+    few: dict[bytes, bytes | None] = {}
+    large: list[Find] = []
+    for step, found in await backend.run_parts(steps):
+        if found is None:
+            large.append(replace(step, is_whole=True))
+        else:
+            few.update(found)
+    while few or large:
+        candidates, few = few or await _candidates(backend, large.pop()), {}
         async for key, value in values_of(handle, candidates, batch):
             if _matches(value, ranges):
                 yield decode_key(key), value

@@ -15,6 +15,7 @@ from cache.values.codec import (
     check_key,
     check_value,
     decode_key,
+    decode_keys,
     decode_value,
     encode_key,
     encode_value,
@@ -53,6 +54,11 @@ VALUES = st.recursive(
 )
 
 # -- keys ------------------------------------------------------------------------------------
+
+
+@given(st.lists(st.text("s\0é", max_size=4)) | st.lists(KEYS))
+def test_a_page_of_keys_comes_back_as_it_was(keys):
+    assert decode_keys(list(map(encode_key, keys))) == keys
 
 
 @given(KEYS)

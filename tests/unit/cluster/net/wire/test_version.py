@@ -18,7 +18,7 @@ DIGESTS = {
     6: "1159e6cf5d2953c9",
     7: "9449c13b56b4e239",
     8: "9eef8dd7b1d86518",
-    9: "24324ae2010f228f",
+    9: "5692ea70bc711ed4",
 }
 """The schema of each version. The entry of a released version never changes."""
 
