@@ -30,7 +30,7 @@ from cache.features.opening import Opening
 from cache.features.views import View
 from cache.values.durations import DEFAULT, Wait
 from cache.values.entries import UNKNOWN, CacheEntry, CacheStats, Processor, V
-from cache.values.keys import K, Key, Ttl, check_keys, check_tags, has_prefix
+from cache.values.keys import INT64_MAX, K, Key, Ttl, check_keys, check_tags, has_prefix
 
 if TYPE_CHECKING:
     from cache.cluster.client.client import ClusterClient
@@ -294,7 +294,7 @@ class Cache(Generic[V]):
             KeyError: the key is absent and `initial` is None. Nothing was stored.
             WrongTypeError: the key holds another type, or the sum does not fit in 64 bits.
         """
-        if type(delta) is not int or type(initial) is not int:
+        if {type(delta), type(initial)} != {int} or abs(delta) + abs(initial or 0) > INT64_MAX:
             delta, initial = check_numbers(delta, initial)
         view = self._view
         if "django.db" in sys.modules:

@@ -55,13 +55,30 @@ from cache.errors import StorageMismatchError
 from cache.upgrades import shards
 
 VERSION: Final = 2
-"""Version of the snapshot format."""
+OLDEST_VERSION: Final = 2
+"""The version of the snapshots that this release writes, and the oldest that it reads."""
 
 
 class _SnapshotHead(msgspec.Struct, array_like=True):
     """The start of a snapshot of any format."""
 
     version: int
+
+
+_Numbers = list[tuple[bytes, int]]
+
+
+class _Snapshot(_SnapshotHead, forbid_unknown_fields=True):
+    """The whole state. A later version adds fields at the end, with defaults."""
+
+    maps: maps.State
+    counters: _Numbers
+    latches: _Numbers
+    latch_counts: _Numbers
+    ids: _Numbers
+    grants: grants.State
+    logs: logs.State
+    old_jobs: shards.State
 
 
 class ConsistentMachine:
@@ -217,7 +234,7 @@ class ConsistentMachine:
     def snapshot(self) -> bytes:
         """Return the whole state; equal states give equal bytes."""
         return msgspec.msgpack.encode(
-            (
+            (  # The fields of `_Snapshot`, of which the maps are encoded already.
                 VERSION,
                 self._maps.encoded_state(),
                 self._counters.state(),
@@ -237,23 +254,23 @@ class ConsistentMachine:
             StorageMismatchError: the snapshot has another format. The state is unchanged.
         """
         version = msgspec.msgpack.decode(data, type=_SnapshotHead).version
-        if version != VERSION:
+        if not OLDEST_VERSION <= version <= VERSION:
             raise StorageMismatchError(
                 f"the snapshot has format {version}; this release reads {VERSION}"
             )
-        _, in_maps, counters, latches, counts, ids, granted, in_logs, work = _SNAPSHOTS.decode(data)
-        self._mark()
+        snapshot = msgspec.msgpack.decode(data, type=_Snapshot)
+        self._mark_all_changed()
         self._clear()
-        self._maps.restore(in_maps)
-        self._counters.restore(counters)
-        self._latches.restore(latches)
-        self._latches.restore_counts(counts)
-        self._ids.restore(ids)
-        self._grants.restore(granted)
-        self._logs.restore(in_logs)
-        self.old_jobs.state = work
+        self._maps.restore(snapshot.maps)
+        self._counters.restore(snapshot.counters)
+        self._latches.restore(snapshot.latches)
+        self._latches.restore_counts(snapshot.latch_counts)
+        self._ids.restore(snapshot.ids)
+        self._grants.restore(snapshot.grants)
+        self._logs.restore(snapshot.logs)
+        self.old_jobs.state = snapshot.old_jobs
 
-    def _mark(self) -> None:
+    def _mark_all_changed(self) -> None:
         for name, entries in self._maps.state():
             for key, _, _ in entries:
                 self._budget.changed(StructureKind.MAP, name, key)
@@ -267,20 +284,3 @@ class ConsistentMachine:
         self._grants.mark_changed()
         for name, *_ in self._logs.state():
             self._budget.changed(StructureKind.LOG, name)
-
-
-_Numbers = list[tuple[bytes, int]]
-# The fields are in the order of `snapshot`.
-_SNAPSHOTS: Final = msgspec.msgpack.Decoder(
-    tuple[
-        int,
-        maps.State,
-        _Numbers,
-        _Numbers,
-        _Numbers,
-        _Numbers,
-        grants.State,
-        logs.State,
-        shards.State,
-    ]
-)

@@ -67,7 +67,7 @@ class View:
         """Return a time to live in seconds, `math.inf` for none, or None for that of the map's policy."""
         if ttl is DEFAULT:
             return self.ttl
-        if type(ttl) in (int, float) and 0 < ttl < 1e300:  # type: ignore[operator]  # a number
+        if type(ttl) in (int, float) and 0 < ttl < 1e18:  # type: ignore[operator]  # a number
             return ttl  # type: ignore[return-value]
         return parse_ttl(ttl) or math.inf
 

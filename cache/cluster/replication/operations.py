@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from cache.cluster.net.messages import exact_decoder
 from cache.cluster.replication.gather import Gather
-from cache.features import events, limits, locks, processors
+from cache.features import events, locks
 from cache.features.collections.operations import CollectionOperation
 from cache.features.entries import operations as entries
 from cache.features.entries import wide
@@ -22,9 +22,10 @@ from cache.store import eviction
 from cache.store.operation import Operation, R
 
 CallerOperation = (
-    (entries.Get | entries.Renew | entries.Touch | entries.DropEntry | entries.Put | entries.PutIf)
-    | (entries.Remove | entries.Increment | entries.Edits | entries.Removals | limits.Hit)
-    | (processors.Swap | loads.BeginLoad | loads.BeginOwnLoad | loads.EndLoad)
+    stores.KeyEdit
+    | (entries.Get | entries.Renew | entries.Touch | entries.DropEntry)
+    | (entries.Edits | entries.Removals)
+    | (loads.BeginLoad | loads.BeginOwnLoad | loads.EndLoad)
     | (loads.ReserveLoad | loads.StoreReserved | loads.RevokeLoads)
     | (locks.Acquire | locks.RenewLock | locks.Release | locks.IsLocked)
     | (wide.Scan | wide.Size | wide.Clear | wide.Invalidate)

@@ -2,7 +2,7 @@
 
 Commands are stored on disk, and every replica applies the same ones. A tag therefore never changes its
 meaning, and a new field goes at the end, with a default. A replica rejects unknown commands, so a release may
-send a new command only once every voter knows it.
+send a new command only once every voter knows it. The tags 17 to 20 are taken: older logs have jobs there.
 
 Responses to commands are small, because each session stores approximately a thousand of them for retries.
 """

@@ -6,7 +6,7 @@ import math
 import sys
 
 from cache.errors import WrongTypeError
-from cache.values.keys import add_whole
+from cache.values.keys import INT64_MIN, add_whole
 from cache.values.msgpack_extensions import without_numpy
 
 
@@ -30,4 +30,8 @@ def add(start: object, delta: float, initial: float | None) -> float:
 def _number(name: str, given: object) -> float:
     if not isinstance(number := without_numpy(given), (int, float)):
         raise WrongTypeError(f"{name}={given!r:.80}: incr needs an int or a float")
-    return int(number) if isinstance(number, int) else float(number)
+    if isinstance(number, float):
+        return float(number)
+    if not INT64_MIN <= number <= -INT64_MIN:
+        raise WrongTypeError(f"{name}: incr counts with 64 bits; pass a smaller int, or a float")
+    return int(number)

@@ -703,3 +703,13 @@ async def test_incr_without_an_initial_value_changes_a_present_key(keeping: Subj
 
     assert 3 == await keeping.cache.incr("n", 3, initial=None)
     assert 2 == await keeping.cache.decr("n", initial=None)
+
+
+async def test_a_number_beyond_64_bits_means_the_same_everywhere(keeping):
+    cache = keeping.cache
+    for options in ({"delta": 2**70}, {"delta": -(2**70)}, {"initial": 2**70}):
+        with pytest.raises(WrongTypeError, match="64 bits"):
+            await cache.incr("count", **options)
+    assert not await cache.exists("count")
+    await cache.set("kept", 1, ttl=2**70)
+    assert await cache.get("kept") == 1
