@@ -47,12 +47,16 @@ def import_dumps(
     """
     from cache.upgrades.dumps import into_cluster
     from cache.upgrades.dumps.folders import find_member_dumps, missing_dumps
-    from cache.upgrades.dumps.records import header_of
+    from cache.upgrades.dumps.records import header_of, is_torn
 
     paths = [path for one in folders for path in find_member_dumps(str(one), target.cluster_name)]
     if not paths:
         text = f"no dump of the cluster {target.cluster_name!r} that belongs to this user"
-        fail(f"{text} is in {', '.join(map(str, folders))}; see --cluster-name", NOT_FOUND)
+        remedy = "name the folders that have the files themselves, or see --cluster-name"
+        fail(f"{text} is in {', '.join(map(str, folders))}; {remedy}", NOT_FOUND)
+    if hosts != "some" and (torn := [str(path) for path in paths if is_torn(path)]):
+        text = f"{', '.join(torn)}: cut short or damaged; copy the dumps again"
+        fail(f"{text}, or pass --hosts some to import what is left", REJECTED)
     if hosts is None and (missing := missing_dumps(paths)):
         fail(
             f"the dumps of {', '.join(missing)} are missing; add their folders, or pass --hosts some."

@@ -35,6 +35,14 @@ def typed(option: Option) -> Callable[[str], Any]:  # Any: what the option yield
     return text
 
 
+def _app_name(value: str) -> str:
+    if "://" in value:
+        raise click.BadParameter(
+            "here it takes the NAME of that URL, and --directory its directory="
+        )
+    return str(typed(TEXT)(value))
+
+
 WAIT: Final = typed(Option(parse_duration, "seconds, or a duration such as 5m"))
 
 
@@ -138,7 +146,7 @@ def app_options(command: F) -> F:
     )
     app = click.option(
         "--app",
-        type=typed(TEXT),
+        type=_app_name,
         metavar="NAME",
         help="The name in cluster://siblings/NAME, instead of --at.",
     )

@@ -31,6 +31,8 @@ INTERRUPTED: Final = 130
 
 T = TypeVar("T")
 
+SHOWN_LOGS: Final = ("cache.cluster.hosting.admission", "cache.upgrades")
+
 
 def say(*lines: str) -> None:
     """Print lines, with their control characters escaped."""
@@ -58,11 +60,11 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
     """Run a command's coroutine; turn errors of the library and of the system into exit codes."""
     # The library's log would only repeat the error message.
     logging.getLogger("cache").addHandler(logging.NullHandler())
-    # A wait for approval takes minutes, and only the log explains it.
-    admission, handler = logging.getLogger("cache.cluster.admission"), logging.StreamHandler()
+    # Only the log explains a wait for approval, which takes minutes, and a dump that is left out.
+    handler = logging.StreamHandler()
     handler.setFormatter(TextFormatter())
-    if not logging.getLogger().handlers:
-        admission.addHandler(handler)
+    for name in () if logging.getLogger().handlers else SHOWN_LOGS:
+        logging.getLogger(name).addHandler(handler)
     try:
         return asyncio.run(work)
     except BrokenPipeError:
@@ -72,7 +74,8 @@ def run(work: Coroutine[Any, Any, T]) -> T:  # Any: asyncio's own parameters
     except KeyboardInterrupt:
         fail("interrupted", INTERRUPTED)
     finally:
-        admission.removeHandler(handler)
+        for name in SHOWN_LOGS:
+            logging.getLogger(name).removeHandler(handler)
 
 
 def exit_code(error: Exception) -> int:

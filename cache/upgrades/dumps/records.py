@@ -157,6 +157,18 @@ def header_of(path: Path) -> DumpHeader | None:
         return header if isinstance(header := read_record(file), DumpHeader) else None
 
 
+def is_torn(path: Path) -> bool:
+    """Return whether a dump lacks its header or its end, or is damaged in between."""
+    if (file := open_dump(path)) is None:
+        return True
+    with file:
+        if not isinstance(read_record(file), DumpHeader):
+            return True
+        while isinstance(record := read_record(file), DumpBlock | DumpEvicted):
+            pass
+    return not isinstance(record, DumpEnd)
+
+
 def read_record(file: BinaryIO) -> Record | None:
     """Return the record at the file's position, or None if it is incomplete, damaged or unreadable."""
     with suppress(OSError, ValueError, msgspec.DecodeError):

@@ -140,3 +140,15 @@ async def test_a_member_that_finds_dumps_names_the_command_and_keeps_them(cluste
         await Node(ClusterConfig.local(dump_dir=str(path.parent), peers=cluster.addresses)).start()
 
     assert [path] == dumps_below(path.parent)
+
+
+async def test_a_dump_that_was_cut_short_is_refused_before_any_write(cluster):
+    path = dump(cluster.folders[0] / "a.1.dump", block("x", "old", 1))
+    path.write_bytes(path.read_bytes()[:-3])
+    shop = (await cluster.start()).map("shop")
+
+    code, said = await cluster.import_dumps("--hosts=all")
+    assert (code, f"{path}: cut short" in said, await shop.size()) == (4, True, 0)
+
+    code, said = await cluster.import_dumps("--hosts=some")
+    assert (code, "dumps.torn" in said) == (0, True)
