@@ -7,9 +7,11 @@ that lost a response can withdraw its request without knowing whether it is queu
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Final
+from contextvars import ContextVar
+from typing import Final, cast
 
 from cache.consistent.access import GroupAccess, error_of
 from cache.consistent.state.commands import (
@@ -34,14 +36,22 @@ from cache.errors import (
     RejectedError,
     SessionLostError,
 )
-from cache.features.locks import LockToken
+from cache.features.locks import LockToken, LostEvent
 from cache.runtime.logs import GuardedLogger
+from cache.runtime.threads import running_loop
 from cache.values.durations import Wait, lease_of, seconds_of
 
 logger = GuardedLogger(__name__)
 
 WITHDRAW_TIMEOUT: Final = 0.25
 """Seconds that a caller whose wait timed out spends on withdrawing its request."""
+
+BLOCKED_THREAD: Final[ContextVar[object]] = ContextVar("blocked_thread", default=None)
+"""The thread for which a task makes a call. It then owns the holds, in place of that task."""
+
+
+def _caller() -> object:
+    return BLOCKED_THREAD.get() or (running_loop() and asyncio.current_task())
 
 
 class Hold:
@@ -52,13 +62,19 @@ class Hold:
         self.session = session
         self.token = token
         self.depth = 1
-        self.task = asyncio.current_task()
-        self.ends_at: float | None = None
+        self.caller = _caller()
+        self._lease_end = math.inf
+        self._lost = cast(LostEvent, token.lost)
+        self._lost.is_overdue = self._is_overdue
         self.error: CacheError | None = None
         """The reason why the hold was lost; None while it lasts."""
         self._label = access.label
         self._context = access.context
         self._timer: asyncio.TimerHandle | None = None
+
+    def _is_overdue(self) -> bool:
+        ends_at = min(self._lease_end, self._context.group.session_ends_at(self.session))
+        return self._context.clock.monotonic() >= ends_at
 
     def lose(self) -> None:
         """Mark the hold as lost together with its session."""
@@ -81,14 +97,19 @@ class Hold:
 
     def extend(self, seconds: float) -> None:
         """Let the lease expire in `seconds`, or at once if the response took longer than the lease."""
-        self.stop()
+        self._cancel_timer()
+        self._lease_end = self._context.clock.monotonic() + seconds
         if seconds > 0:
             self._timer = asyncio.get_running_loop().call_later(seconds, self.end_lease)
         else:
             self.end_lease()
 
     def stop(self) -> None:
-        """Cancel the lease timer."""
+        """Stop watching the lease, because the hold is being released."""
+        self._lost.is_overdue = None
+        self._cancel_timer()
+
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
@@ -159,11 +180,10 @@ class Acquirer:
                 raise
 
     def _of_this_task(self) -> Hold | None:
-        try:
-            task = asyncio.current_task()
-        except RuntimeError:  # A thread may read `lost`.
-            return None
-        return next((hold for hold in reversed(self._holds.values()) if hold.task is task), None)
+        caller = _caller()
+        return next(
+            (hold for hold in reversed(self._holds.values()) if hold.caller is caller), None
+        )
 
     def _reenter(self, hold: Hold) -> LockToken:
         if not self._reentrant:

@@ -68,6 +68,10 @@ class Group(Protocol):
         """Stop keeping the session alive for `user`. It stays open while another user needs it."""
         ...
 
+    def session_ends_at(self, session: int) -> float:
+        """Return the instant until which a session is certainly alive. Any thread may call this."""
+        ...
+
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
         """Call `hook` with the number of each lost session; return a function that removes the hook.
 

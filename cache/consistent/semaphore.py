@@ -53,11 +53,14 @@ class ConsistentSemaphore:
             OverloadedError: the semaphore has too many waiters.
             RejectedError, SessionLostError, IndeterminateError: see `ConsistentLock.acquire`.
         """
+        return await self._acquirer.acquire(wait=wait, permits=self._checked(permits))
+
+    def _checked(self, permits: int) -> int:
         if type(permits) is not int or not 1 <= permits <= self.permits:
             raise ConfigError(
                 f"{self._access.label}: permits={permits!r}: must be 1 to {self.permits}"
             )
-        return await self._acquirer.acquire(wait=wait, permits=permits)
+        return permits
 
     def held(
         self, permits: int = 1, *, wait: Wait = "1m"
@@ -67,7 +70,7 @@ class ConsistentSemaphore:
         Raises:
             SessionLostError: on exit, if the permits were lost during a block that raised nothing.
         """
-        return self._acquirer.held(wait=wait, permits=permits)
+        return self._acquirer.held(wait=wait, permits=self._checked(permits))
 
     async def release(self, token: LockToken | None = None) -> None:
         """Release the permits of `token`; by default the latest of this task, or else of this handle.

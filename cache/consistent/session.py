@@ -8,6 +8,7 @@ late command with such a number.
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -122,6 +123,11 @@ class SessionKeeper(ABC):
         """See `Group`."""
         if self._session is not None:
             self._session.users.discard(user)
+
+    def session_ends_at(self, session: int) -> float:
+        """See `Group`."""
+        current = self._session
+        return self._ends_at(current) if current and current.number == session else -math.inf
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
         """See `Group`."""

@@ -157,21 +157,22 @@ def _turn_of(at: At, attempt: int) -> At:
     return at[0], at[1], at[2] ^ (attempt & 0xFFFFF)
 
 
-class _Lost(asyncio.Event):
-    """An event that also looks at the store, which may have lost the lock with its files."""
+class LostEvent(asyncio.Event):
+    """An event that also looks at the clock, and at the store, whose files may be gone."""
 
     def __init__(self) -> None:
         super().__init__()
         self.is_intact: Callable[[], bool] | None = None
-        """Exists while the lock is held."""
+        self.is_overdue: Callable[[], bool] | None = None
+        """Both exist while the lock is held. After a pause, its holder may ask before any timer has run."""
 
     def __getstate__(self) -> object:
-        return vars(self) | {"is_intact": None}  # The copy of a token watches no store.
+        return vars(self) | {"is_intact": None, "is_overdue": None}  # A copy watches nothing.
 
     def is_set(self) -> bool:
         if (is_intact := self.is_intact) is not None and not is_intact():
             self.set()
-        return super().is_set()
+        return super().is_set() or ((is_overdue := self.is_overdue) is not None and is_overdue())
 
     async def wait(self) -> Literal[True]:
         while not self.is_set():
@@ -193,7 +194,7 @@ class LockToken(int):
     def __new__(cls, number: int) -> Self:
         """Return a token that is not lost."""
         token = super().__new__(cls, number)
-        token.lost = _Lost()
+        token.lost = LostEvent()
         return token
 
     def __str__(self) -> str:
@@ -207,7 +208,7 @@ class _Hold:
     def __init__(self, attempt: int, token: int, ends_at: float, *, blocks: bool) -> None:
         self.attempt = attempt
         self.token = LockToken(token)
-        self.lost = cast(_Lost, self.token.lost)
+        self.lost = cast(LostEvent, self.token.lost)
         self.ends_at = ends_at
         self.blocks = blocks
         self.is_released = False
@@ -298,6 +299,7 @@ class Lock:
             if token:
                 ends_at = backend.now() + self._lease - (backend.monotonic() - asked_at)
                 hold = _Hold(attempt, token, ends_at, blocks=blocks)
+                hold.lost.is_overdue = partial(self._is_overdue, hold)
                 if era is not None:
                     hold.lost.is_intact = partial(self._is_in, era)
                 return hold
@@ -322,8 +324,11 @@ class Lock:
         delay = min(left, self._lease / RENEWALS) if renews else left
         hold.timer = self._backend.tasks.later(delay, check, is_blocking=hold.blocks)
 
+    def _is_overdue(self, hold: _Hold) -> bool:
+        return self._backend.now() >= hold.ends_at
+
     def _is_lost(self, hold: _Hold) -> bool:
-        if self._backend.now() >= hold.ends_at:
+        if self._is_overdue(hold):
             hold.token.lost.set()
         return hold.token.lost.is_set()
 
@@ -353,7 +358,7 @@ class Lock:
         return hold is not None and await self._release(hold)
 
     async def _release(self, hold: _Hold) -> bool:
-        hold.is_released, hold.lost.is_intact = True, None
+        hold.is_released, hold.lost.is_intact, hold.lost.is_overdue = True, None, None
         if hold.timer is not None:
             hold.timer.cancel()
         is_lost = self._is_lost(hold)

@@ -15,7 +15,6 @@ from cache.features.entries.reads import get_elsewhere
 from cache.features.hints import hint_at
 from cache.runtime.background import IS_INSPECTED
 from cache.runtime.threads import running_loop
-from cache.sync.consistent import SyncConsistent
 from cache.sync.derived import BlockingMethods
 from cache.sync.engines import Engine, LoopEngine, called
 from cache.sync.locks import SyncLock
@@ -28,6 +27,7 @@ from cache.values.keys import Key, Ttl, check_tags
 if TYPE_CHECKING:
     from cache.cluster.config import ClusterConfig
     from cache.decorator import BlockingDecorator, CachedOptions
+    from cache.sync.consistent import SyncConsistent
 
 T = TypeVar("T")
 
@@ -219,6 +219,8 @@ class SyncCache(BlockingMethods[V], Subscripts[V]):
     @property
     def consistent(self) -> SyncConsistent:
         """The consistent structures, with the methods of `node.consistent` and no `await`."""
+        from cache.sync.consistent import SyncConsistent  # noqa: PLC0415  # Imported on first use.
+
         engine = self._engine
         # A session needs an event loop that keeps it alive.
         if engine.is_direct and engine.opening.has_node:

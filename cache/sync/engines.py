@@ -118,7 +118,12 @@ class LoopEngine(Engine):
         """Call an async method and return its result."""
         loop = self._loop()
         self._check_may_wait(loop)
-        return wait_for(submit(loop, method, *args, on_end=None, **kwargs))
+        call = submit(loop, method, *args, on_end=None, **kwargs)
+        try:
+            return wait_for(call)
+        except BaseException:  # A signal handler may raise as `wait_for` begins.
+            call.abandon()
+            raise
 
     def call(self, method: Callable[..., R], /, *args: object) -> R:
         """Call a plain method on the loop."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -56,6 +58,17 @@ class SyncLock:
     def locked(self) -> bool:
         """Return whether any caller in the cluster holds the lock."""
         return self._run(self._run(self._make, 0.0).locked)
+
+    @contextmanager
+    def held(self, *, wait: Wait | None = None) -> Iterator[LockToken]:
+        """Return a context manager that acts like `with lock`, with its own `wait`."""
+        caller, token = threading.get_ident(), self.acquire(wait=wait)
+        try:
+            yield token
+        except BaseException as error:
+            self._leave(self._holders.take_own(caller), type(error), error, error.__traceback__)
+            raise
+        self._leave(self._holders.take_own(caller), None, None, None)
 
     def __enter__(self) -> LockToken:
         token = self.acquire()

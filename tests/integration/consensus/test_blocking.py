@@ -1,6 +1,9 @@
 """Blocking code has every consistent structure."""
 
+import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -49,3 +52,64 @@ def test_a_block_holds_its_permits_until_it_ends(shop):
 def test_an_unknown_structure_is_named(shop):
     with pytest.raises(AttributeError, match="no consistent structure 'countr'"):
         shop.consistent.countr("seats")
+
+
+def test_a_thread_releases_its_own_permits_and_does_not_wait_for_itself(shop):
+    exports = shop.consistent.semaphore("exports", permits=4)
+    election = shop.consistent.election("scheduler")
+    exports.acquire(1)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(exports.acquire, 3).result()
+
+    exports.release()
+
+    assert (exports.available(), exports.permits) == (1, 4)
+    with election.led(), pytest.raises(cache.RejectedError, match="wait for itself"):
+        election.campaign()
+
+
+@contextmanager
+def interrupted(event):
+    """Raise at the first "call" or "return" of the function in which a blocking caller waits."""
+
+    def hook(frame, seen, _):
+        if (seen, frame.f_code.co_name) == (event, "wait_for"):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        sys.setprofile(hook)
+        yield
+
+
+@pytest.mark.parametrize("event", ["call", "return"])
+def test_an_interrupted_call_holds_nothing_and_skips_nothing(shop, event):
+    exports, audit = shop.consistent.semaphore("exports", permits=1), shop.consistent.log("audit")
+    audit.append_many(["a", "b"])
+    records = audit.subscribe(offset=0)
+
+    with interrupted(event):
+        exports.acquire()
+    with interrupted(event):
+        next(records)
+
+    with exports.held(wait=20):
+        assert [next(records).value, next(records).value] == ["a", "b"]
+
+
+def test_a_lock_has_held_and_the_groups_have_info(shop):
+    with shop.consistent.lock("ada").held(wait="10s"):
+        assert shop.consistent.lock("ada").locked()
+    assert not shop.consistent.lock("ada").locked()
+    assert "main" in shop.consistent.info()
+
+
+@pytest.mark.slow
+async def test_a_holder_whose_loop_has_stood_learns_of_its_loss_at_its_first_look(tmp_path):
+    url = f"cluster://siblings/shop?directory={tmp_path}/run&data_dir={tmp_path}/data"
+    async with cache.open(url) as shop:
+        for lock in (shop.node.consistent.lock("ada", lease=2), shop.lock("ada", lease=2)):
+            token = await lock.acquire()
+            assert not token.lost.is_set()
+            deadline = time.monotonic() + 30
+            while not token.lost.is_set():  # The loop gets no turn.
+                assert time.monotonic() < deadline

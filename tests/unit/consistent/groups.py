@@ -9,6 +9,7 @@ The same scenes run on a host's shared log (`shared.py`). `Ground` is the interf
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from random import Random
@@ -308,6 +309,9 @@ class RaftClient:
 
     def release_session(self, user: object = None) -> None:
         """This client keeps its session all the same."""
+
+    def session_ends_at(self, session):
+        return math.inf  # The tests end its sessions themselves.
 
     def on_session_lost(self, hook: Callable[[int], None]) -> Callable[[], None]:
         self._hooks[hook] = None
