@@ -242,9 +242,8 @@ class _Spans:
         return response
 
     def _start(self, request: Request, kind: trace.SpanKind, parent: Any = None) -> trace.Span:
-        return self._tracer.start_span(
-            f"cache/{type(request).__name__}", parent, kind, self._member
-        )
+        name = "Run" if type(request) is RunOperations else type(request).__name__
+        return self._tracer.start_span(f"cache/{name}", parent, kind, self._member)
 
 
 class _TracedLines(PlainLines):
