@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import struct
 from collections.abc import Iterator
@@ -33,6 +34,14 @@ HOSTILE_BODIES: Final = (
     *(b"\x93\x14\xc2" + header for header in HUGE_HEADERS),
     *HUGE_HEADERS,
 )
+
+
+@pytest.fixture(autouse=True)
+def without_collector():
+    """A finalizer of another test's garbage would fail at the bottom of a nested input."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -108,7 +108,7 @@ async def test_an_interrupted_restore_is_refused_until_it_is_repeated(url, tmp_p
         run = await double.submit(1)
         await command("backup", saved, "--app", url)
     with monkeypatch.context() as failing:
-        failing.setattr("cache.durable.backups.Restore", None)
+        failing.setattr("cache.durable.backups.RestoreBackup", None)
         with pytest.raises(TypeError):
             await command("restore", saved, "--app", url)
 

@@ -184,8 +184,8 @@ def test_a_full_disk_refuses_writes_and_takes_deletes(cramped, folder, size):
     assert {} == cramped.get_many(list(OLD))
 
     cramped.run(free_the_disk, folder)
-    cramped.set_many(NEW)
-    assert NEW == cramped.get_many(list(OLD))
+    # The limit follows the free space once a second, and until then the writes may evict.
+    until(lambda: cramped.set_many(NEW) or NEW == cramped.get_many(list(OLD)))
 
 
 def hold_locks(shop):

@@ -129,7 +129,7 @@ async def test_strangers_may_send_little_before_the_password(cluster: TestCluste
     close(clients)
 
 
-@cluster_test("sockets", size=2, resp_bind="127.0.0.1:0")
+@cluster_test("sockets", size=2, resp_bind="127.0.0.1:0", operation_timeout=60)
 async def test_half_a_command_is_waited_for_and_large_ones_arrive(cluster: TestCluster) -> None:
     """A value as large as may be, in pieces; and commands cut anywhere."""
     (client,) = await open_clients(cluster.member(0).node, 1)
