@@ -28,12 +28,12 @@ from cache.runtime.clock import SystemClock
 from cache.runtime.logs import GuardedLogger
 from cache.runtime.system import machine
 from cache.runtime.system.files import (
-    is_at,
     make_link,
     open_file,
     read_at,
     read_link,
     remove_file,
+    size_at,
     sync_file,
     sync_folder,
 )
@@ -166,7 +166,8 @@ class Life:
                     f"{home} has the store of another release of cachegrid; run that release in this"
                     " process, or stop the others and remove that folder"
                 )
-            if line != FIRST_LINE or os.fstat(self._descriptor).st_size != SIZE:
+            self._opened = os.fstat(self._descriptor)
+            if line != FIRST_LINE or self._opened.st_size != SIZE:
                 raise FileNotFoundError(home / name)
             self.header = Header(self._descriptor)
             self.folder = home / f"life-{self.header.numbers[LIFE]:x}"
@@ -215,9 +216,10 @@ class Life:
 
     def is_current(self) -> bool:
         """Return whether this life has not ended."""
-        if self._descriptor < 0 or not is_at(self._descriptor, self.home / "header"):
+        if self._descriptor < 0:
             return False
-        return os.fstat(self._descriptor).st_size == SIZE and self.header.is_valid
+        size = size_at(self._descriptor, self._opened, self.home / "header")
+        return size == SIZE and self.header.is_valid
 
     def why_worthless(self) -> str | None:
         """Return why the files of a store that nobody has open must go, or None."""

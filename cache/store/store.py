@@ -237,6 +237,32 @@ class Store:
         finally:
             thread.is_inside = False
 
+    def _renews_trust(self, files: Files) -> bool:
+        """Return whether a call may go on with `files`, if that takes only a look at them.
+
+        It waits for no lock: beside a busy thread, each holder would first wait for the GIL.
+        """
+        moment, life = self.monotonic(), files.life
+        if life is None or moment >= self._review_at or not self._is_settled(files):
+            return False
+        if not (life.is_current() and self._is_settled(files)):
+            return False
+        files.settings.origin = life.origin
+        if self._opening.acquire(blocking=False):
+            try:
+                if self._is_settled(files):
+                    files.trusted_until = moment + TRUST_SECONDS
+                    if not self.is_visited:
+                        files.header.times[USED_AT] = moment + life.origin
+            finally:
+                self._opening.release()
+        return True
+
+    def _is_settled(self, files: Files) -> bool:
+        """Return whether `files` have passed a whole check in this process, with today's settings."""
+        is_same = files.header.numbers[SETTINGS] == self._settings_seen and files.pid == os.getpid()
+        return is_same and files.trusted_until > -math.inf and not self._unlimited
+
     def era(self, at: At) -> object:
         """Return a value that changes before others can find the rows at an address lost. It never waits."""
         files, life = self.files, self.files.life
@@ -307,11 +333,8 @@ class Store:
         self, operations: Sequence[Lasting]
     ) -> tuple[list[tuple[Lasting, Any]], list[Lasting]]:
         """Return the operations whose result of `recall` still holds, each with it, and the others."""
-        if self.files.trusted_until <= self.monotonic():
-            with suppress(BusyError):
-                self.check()
         files, moment = self.files, self.monotonic()
-        if files.trusted_until <= moment:
+        if files.trusted_until <= moment and not self._renews_trust(files):
             return [], list(operations)
         stamps, lasting, known, others = files.header.stamps[SHARD_STAMPS:], files.lasting, [], []
         for operation in operations:
@@ -330,7 +353,7 @@ class Store:
         """
         files, moment = self.files, self.monotonic()
         recent = files.recent.get(name)
-        if recent and moment < files.trusted_until:
+        if recent and (moment < files.trusted_until or self._renews_trust(files)):
             if (found := recent.get(key if type(key) is str else encode_key(key))) is not None:
                 slot, stamp, until, value = found
                 header = files.header
@@ -350,7 +373,8 @@ class Store:
             else _FORGOTTEN
         )
         if (
-            not row[2] > moment < files.trusted_until
+            row[2] <= moment
+            or not (moment < files.trusted_until or self._renews_trust(files))
             or files.header.stamps[row[0] >> STAMP_SHIFT] != row[1]
         ):
             return self._remember(name, key)
@@ -407,7 +431,8 @@ class Store:
         Remembered rows share one reading of the clock.
         """
         files, moment = self.files, self.monotonic()
-        recent = files.recent.get(name, {}) if moment < files.trusted_until else {}
+        is_trusted = moment < files.trusted_until or self._renews_trust(files)
+        recent = files.recent.get(name, {}) if is_trusted else {}
         stamps, reads, values = files.header.stamps, files.header.reads, []
         for key in keys:
             slot, stamp, until, value = (
@@ -427,6 +452,8 @@ class Store:
 
     def _check(self) -> Files:
         """Notice a fork, also one that ran no hooks as in uWSGI, removed files, and changed settings."""
+        if self._renews_trust(files := self.files):
+            return files
         if self.files.pid != os.getpid():
             self._leave_parent()
         with self._opening:
@@ -450,6 +477,7 @@ class Store:
             if not self.is_visited:
                 times[USED_AT] = now
             if moment >= self._review_at or files.header.numbers[SETTINGS] != self._settings_seen:
+                self._review_at = moment + REVIEW_SECONDS  # Other threads need not wait for this.
                 self._review(files)
                 self._publish(*self._users)
                 if files.life is not None and (loop := running_loop()) is not None:
@@ -457,7 +485,6 @@ class Store:
                     loop.call_later(
                         LATE_SECONDS, _publish_late, weakref.ref(self), context=Context()
                     )
-                self._review_at = moment + REVIEW_SECONDS
             while self._unlimited:
                 with suppress(OverloadedError):  # Reads and deletes must work on a full disk.
                     files.run(LimitIdleTimes(self._unlimited[-1]))

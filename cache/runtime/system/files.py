@@ -42,6 +42,20 @@ def file_number(path: Path) -> int:
     return path.stat().st_ino
 
 
+def size_at(descriptor: int, opened: os.stat_result, path: Path) -> int | None:
+    """Return the size of an open file if it `is_at` a path. `opened` is an earlier `fstat` of it.
+
+    It takes one system call where it can, because each waits for the GIL beside a busy thread.
+    """
+    if sys.platform == "win32":
+        return os.fstat(descriptor).st_size if is_at(descriptor, path) else None
+    try:
+        status = path.stat()
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return None
+    return status.st_size if os.path.samestat(opened, status) else None
+
+
 def is_at(descriptor: int, path: Path) -> bool:
     """Return whether a path still leads to an open file."""
     try:
