@@ -121,7 +121,7 @@ tasks:
     cmds: ['{{.PYTHON}} -m benchmarks.soak --seconds {{.SOAK_SECONDS | default "1800"}} {{.CLI_ARGS}}']
 
   bench:
-    desc: Each feature beside its fastest peer (seven minutes); after --, --only REGEX and --quick run a few rows, and --write updates the manual
+    desc: Each feature beside its fastest peer (twelve minutes); after --, --only REGEX and --quick run a few rows, and --write updates the manual
     cmds: ["{{.PYTHON}} -m benchmarks {{.CLI_ARGS}}"]
 
   docs:
