@@ -70,7 +70,7 @@ def settle(
         sizes.append(len(encoded))
         table = found[0]
     yield f"{event}: tables, and planning them", f"{len(sizes)}, {seconds:.2f} s"
-    yield f"{event}: sent by the coordinator", f"{sum(sizes) * len(seats) / 1e6:,.1f} MB"
+    yield f"{event}: the differences for all members", f"{sum(sizes) * len(seats) / 1e6:,.1f} MB"
     return table
 
 

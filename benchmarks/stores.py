@@ -48,9 +48,12 @@ def redis_client(case: Case) -> redis.Redis:
     return redis.Redis.from_url(redis_url(case), single_connection_client=True)
 
 
-def memcached_server(case: Case) -> str:
-    port, sizes = free_port(), ("-m", 2048, "-I", "2m")
-    case.serve(port, "memcached", "-l", "127.0.0.1", "-p", port, "-u", "nobody", *sizes)
+ROOMY = ("-m", 2048, "-I", "2m")
+
+
+def memcached_server(case: Case, limits: tuple[object, ...] = ROOMY) -> str:
+    port = free_port()
+    case.serve(port, "memcached", "-l", "127.0.0.1", "-p", port, "-u", "nobody", *limits)
     return f"127.0.0.1:{port}"
 
 
@@ -103,9 +106,11 @@ def redis_async(case: Case, *, is_concurrent: bool = False) -> RedisPy:
 class Memcached:
     """pymemcache, which here waits for the reply to a write, as all other sides do."""
 
-    def __init__(self, case: Case, kind: Any = pymemcache.Client) -> None:
+    def __init__(
+        self, case: Case, kind: Any = pymemcache.Client, limits: tuple[object, ...] = ROOMY
+    ) -> None:
         options = {"serde": pymemcache.serde.pickle_serde, "default_noreply": False}
-        self.client = client = kind(memcached_server(case), no_delay=True, **options)
+        self.client = client = kind(memcached_server(case, limits), no_delay=True, **options)
         self.get, self.get_many = client.get, client.get_many
         os.register_at_fork(before=client.close)
 

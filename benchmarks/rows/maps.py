@@ -118,6 +118,24 @@ class OnDiskcache:
             self._store.set(key, 0, tag=tag)
 
 
+class OnMemcached:
+    """pymemcache, with the limit of a cache that evicts, or else enough memory."""
+
+    def __init__(self, case: Case, *, evicts: bool = False) -> None:
+        megabytes = max(2, case.size * ENTRY_BYTES >> 20) if evicts else 2048
+        self._client = client = stores.Memcached(case, limits=("-m", megabytes)).client
+        self.get, self.set = client.get, client.set
+        if not evicts:
+            self.fill(case.size)
+
+    def fill(self, size: int, **_: object) -> None:
+        for batch in batches(size):
+            self._client.set_many(batch)
+
+    def size(self) -> int:
+        return self._client.stats()[b"curr_items"]
+
+
 def filled_place(case: Case, kind: Any, size: int, is_indexed: bool) -> Any:
     kind(place := kind.create(case)).fill(size, is_indexed=is_indexed)
     return place
@@ -209,13 +227,21 @@ huge = partial(large, sizes=(100_000, 1_000_000))
 
 ROWS = [
     huge("first `get` of a key", work=get),
-    huge("`set` in a large map", work=overwrite),
+    huge(
+        "`set` in a large map",
+        peers={
+            "redis-py": filled(OnRedis),
+            "diskcache": filled(OnDiskcache),
+            "pymemcache": OnMemcached,
+        },
+        work=overwrite,
+    ),
     huge(
         "`set` that evicts",
         ours=lambda case: Ours(
             f"{Ours.create(case)}&limits.memory_bytes_max={case.size * ENTRY_BYTES}"
         ),
-        peers={"redis-py": bounded_redis},
+        peers={"redis-py": bounded_redis, "pymemcache": partial(OnMemcached, evicts=True)},
         work=evict,
     ),
     huge("`size`", work=size),

@@ -31,5 +31,5 @@ def test_a_difference_that_has_travelled_rebuilds_its_table(base, table):
 def test_a_join_or_a_crash_costs_each_of_500_members_a_few_kilobytes():
     figures = dict(tables(500))
     for event in ("a join", "a crash"):
-        megabytes = float(figures[f"{event}: sent by the coordinator"].removesuffix(" MB"))
+        megabytes = float(figures[f"{event}: the differences for all members"].removesuffix(" MB"))
         assert megabytes * 1e6 / 500 < 5000
