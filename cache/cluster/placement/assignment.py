@@ -32,8 +32,9 @@ from cache.cluster.placement.shares import replica_shares
 _FULL: Final = 1e9
 """Added to the pressure of a member at its cap: above any quotient of load and share."""
 
+_ZONES: Final = 4
 _CHOICES: Final = 32
-"""The members of a zone among which a hash chooses, so a replica costs the same in any cluster."""
+"""The zones, and the members of each, among which a hash chooses. So a replica costs the same anywhere."""
 
 _Rank = tuple[float, int, int]
 """A member's pressure, a hash that shuffles equal ones, and its number."""
@@ -130,23 +131,30 @@ class _Layout:
         zones: list[SortedList[_Rank]] = [SortedList() for _ in range(max(self._zones) + 1)]
         for member, zone in enumerate(self._zones):
             zones[zone].add(rank(member))
+        heads = SortedList(zone[0] for zone in zones)
         for partition, row in enumerate(self.rows):
             while len(row) < self._replica_count:
-                pool = self._pool(row, zones)
+                pool = self._pool(row, zones, heads)
                 lowest = min(pool)[0]
                 tied = [member for its, _, member in pool if its == lowest]
                 member = max(tied, key=lambda m: xxh3_64_intdigest(self._seeds[m], partition))
-                zones[self._zones[member]].remove(rank(member))
+                zone_ranks = zones[self._zones[member]]
+                heads.remove(zone_ranks[0])
+                zone_ranks.remove(rank(member))
                 row.append(member)
                 self.loads[member] += 1
                 self._held[member][partition] = None
                 self._fresh[member][partition] = None
-                zones[self._zones[member]].add(rank(member))
+                zone_ranks.add(rank(member))
+                heads.add(zone_ranks[0])
 
-    def _pool(self, row: list[int], zones: Sequence[Iterable[_Rank]]) -> list[_Rank]:
-        """Return members that may get the next replica of `row`: those of least pressure in each zone."""
+    def _pool(
+        self, row: list[int], zones: Sequence[Iterable[_Rank]], heads: Iterable[_Rank]
+    ) -> list[_Rank]:
+        """Return members of least pressure that may get the next replica. `heads` has each zone's first."""
         used_zones = {self._zones[member] for member in row}
-        unused = [zone for number, zone in enumerate(zones) if number not in used_zones]
+        in_order = (self._zones[head[2]] for head in heads)
+        unused = list(islice((zones[one] for one in in_order if one not in used_zones), _ZONES))
         has_unused_host = self._host_count(row) < self._host_total
         places = self._hosts if has_unused_host else range(len(self._hosts))
         used = {places[member] for member in row}
