@@ -81,6 +81,7 @@ REMEMBERED_BYTES: Final = 300
 """The memory of a remembered row besides its key and value."""
 
 LIMIT_MIN: Final = 1 << 20
+NEW_STORE_BYTES: Final = 16 << 20
 
 COUNT_SHARDS: Final = 3
 """Shards to which a process offers its counts in turn, so that it need not wait for a lock."""
@@ -242,26 +243,21 @@ class Store:
 
         It waits for no lock: beside a busy thread, each holder would first wait for the GIL.
         """
-        moment, life = self.monotonic(), files.life
-        if life is None or moment >= self._review_at or not self._is_settled(files):
+        moment, life, seen = self.monotonic(), files.life, files.trusted_until
+        if life is None or moment >= self._review_at or seen == -math.inf or self._unlimited:
             return False
-        if not (life.is_current() and self._is_settled(files)):
+        if files.header.numbers[SETTINGS] != self._settings_seen or files.pid != os.getpid():
             return False
-        files.settings.origin = life.origin
-        if self._opening.acquire(blocking=False):
-            try:
-                if self._is_settled(files):
-                    files.trusted_until = moment + TRUST_SECONDS
-                    if not self.is_visited:
-                        files.header.times[USED_AT] = moment + life.origin
-            finally:
-                self._opening.release()
-        return True
-
-    def _is_settled(self, files: Files) -> bool:
-        """Return whether `files` have passed a whole check in this process, with today's settings."""
-        is_same = files.header.numbers[SETTINGS] == self._settings_seen and files.pid == os.getpid()
-        return is_same and files.trusted_until > -math.inf and not self._unlimited
+        if not life.is_current():
+            return False
+        files.settings.origin, is_used = life.origin, not self.is_visited
+        if (
+            files.trusted_until == seen
+        ):  # No call follows, so no other thread can end the trust between.
+            files.trusted_until = moment + TRUST_SECONDS
+            if is_used:
+                files.header.times[USED_AT] = moment + files.settings.origin
+        return files.trusted_until > -math.inf
 
     def era(self, at: At) -> object:
         """Return a value that changes before others can find the rows at an address lost. It never waits."""
@@ -530,6 +526,12 @@ class Store:
         except FileNotFoundError as error:
             raise BusyError(f"{error.filename} was removed") from None
         except (OSError, apsw.Error) as error:
+            if isinstance(error, apsw.Error) and _has_room(
+                place
+            ):  # As when its folder was removed.
+                raise BusyError(
+                    f"the files in {place.kept or place.meeting} failed: {error}"
+                ) from None
             if isinstance(error, apsw.Error) or error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise OverloadedError(
                     f"the disk of {place.kept or place.meeting} is full ({error}); free some space, or"
@@ -639,6 +641,14 @@ class Store:
             lock.release()
         if held and self.files.pid != os.getpid():
             self._leave_parent()
+
+
+def _has_room(place: Place) -> bool:
+    """Return whether the disk has space for a new store."""
+    try:
+        return machine.free_bytes((place.kept or place.meeting).parent) > NEW_STORE_BYTES
+    except FileNotFoundError:
+        return True
 
 
 def _publish_late(reference: weakref.ref[Store]) -> None:
