@@ -30,7 +30,7 @@ from cache.features.opening import Opening
 from cache.features.views import View
 from cache.values.durations import DEFAULT, Wait
 from cache.values.entries import UNKNOWN, CacheEntry, CacheStats, Processor, V
-from cache.values.keys import INT64_MAX, K, Key, Ttl, check_keys, check_tags, has_prefix
+from cache.values.keys import INT64_MAX, K, Key, Ttl, check_keys, check_tags
 
 if TYPE_CHECKING:
     from cache.cluster.client.client import ClusterClient
@@ -593,11 +593,11 @@ class Cache(Generic[V]):
         if limit is not None and limit < 0:
             raise ConfigError(f"limit={limit}: must be 0 or more")
         view, left = self._view, math.inf if limit is None else limit
-        async for key, encoded in find(self._handle, conditions, batch):
+        async for key, encoded in find(self._handle, conditions, batch, view.prefix):
             if left <= 0:
                 return
             value = self._handle.decoded(encoded, UNKNOWN)
-            if value is not UNKNOWN and has_prefix(key, view.prefix):
+            if value is not UNKNOWN:
                 left -= 1
                 yield view.inner(key), value
 

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable
+from typing import Final
 
-from cache.errors import ConfigError
+from cache.errors import CodecError, ConfigError
 from cache.features.handle import Handle, ReadHere
 from cache.features.requests import DIRECT, Requests
 from cache.store.addresses import At
 from cache.values.durations import DEFAULT, Default, parse_ttl
 from cache.values.keys import Key, Ttl, check_plain_key, plain_text
 
+_is_number: Final = re.compile("\x00-?[0-9]+").fullmatch
+
 
 class View:
     """The keys of a map that begin with a prefix.
 
     The map sees the text and bytes keys of a namespace as "users:ann". An integer key becomes text: the
-    prefix, NUL and its digits. A text key of exactly that form is the same key.
+    prefix, NUL and its digits. A text key of exactly that form is refused.
 
     Args:
         handle: the map.
@@ -82,9 +86,7 @@ class View:
         if isinstance(key, bytes):
             return key[len(self.prefix.encode()) :]
         name = key[len(self.prefix) :]
-        digits = name[1:].removeprefix("-")
-        is_number = name.startswith("\x00") and digits.isascii() and digits.isdigit()
-        return int(name[1:]) if is_number else name
+        return int(name[1:]) if _is_number(name) else name
 
     def reader(self, read: ReadHere) -> ReadHere:
         """Return a reader of the handle for the keys of this view."""
@@ -97,5 +99,9 @@ def _prefixed(prefix: str, key: Key) -> Key:
     if type(key) is not str:
         key = check_plain_key(key)
     if isinstance(key, str):
+        if key < "\x01" and _is_number(key):
+            raise CodecError(
+                f"key {key!r:.200}: in a namespace, NUL and digits stand for an integer; use that, or bytes"
+            )
         return prefix + key
     return prefix.encode() + key if isinstance(key, bytes) else f"{prefix}\x00{key}"

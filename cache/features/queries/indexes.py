@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
-from cache.errors import CodecError
+from cache.errors import CodecError, ConfigError
 from cache.features.all_keys import check_batch, values_of
 from cache.features.backend import Backend
 from cache.features.drivers import is_blocking
@@ -22,7 +22,7 @@ from cache.store.addresses import At
 from cache.store.operation import Operation
 from cache.store.rows import Rows
 from cache.values.codec import decode_key, decode_value
-from cache.values.keys import Key
+from cache.values.keys import Key, has_prefix
 
 INDEXES: Final = "indexes"
 BUILD_STEP: Final = 200
@@ -129,6 +129,10 @@ def _definitions(handle: Handle) -> tuple[Backend, At]:
 
 async def add_index(handle: Handle, path: str, name: str | None) -> None:
     """Define an index, and build it in each part."""
+    if (name or path) in ("limit", "batch"):
+        raise ConfigError(
+            f"index {name or path!r}: `find` has an option of that name; pass another name="
+        )
     backend, at = _definitions(handle)
     await backend.run(AddIndex(at, path, name))
     for part in handle.backend.parts(handle.name):
@@ -157,9 +161,9 @@ async def indexes(handle: Handle) -> dict[str, str]:
 
 
 async def find(
-    handle: Handle, conditions: Mapping[str, object], batch: int
+    handle: Handle, conditions: Mapping[str, object], batch: int, prefix: str
 ) -> AsyncIterator[tuple[Key, bytes]]:
-    """Yield the key and the encoded value of each entry that meets all conditions."""
+    """Yield the key and the encoded value of each entry with `prefix` that meets all conditions."""
     ranges, batch = ranges_of(conditions, await indexes(handle), handle.name), check_batch(batch)
     spans = {one.path: one.terms() for one in ranges}
     # All parts together, because on several hosts that is one round trip. Large results then come one by one.
@@ -176,6 +180,10 @@ async def find(
             few.update(found)
     while few or large:
         candidates, few = few or await _candidates(backend, large.pop()), {}
+        if prefix:
+            candidates = {
+                key: one for key, one in candidates.items() if has_prefix(decode_key(key), prefix)
+            }
         async for key, value in values_of(handle, candidates, batch):
             if _matches(value, ranges):
                 yield decode_key(key), value

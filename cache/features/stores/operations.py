@@ -43,7 +43,6 @@ INTENT_SECONDS: Final = 120.0
 
 KeyEdit = Put | PutIf | Remove | Increment | Hit | Swap
 """Each `Edit` of one key. Members accept these, and a map's database gets their changes."""
-"""The edits of one key."""
 
 
 class PendingWrite(Struct, array_like=True):

@@ -713,3 +713,13 @@ async def test_a_number_beyond_64_bits_means_the_same_everywhere(keeping):
     assert not await cache.exists("count")
     await cache.set("kept", 1, ttl=2**70)
     assert await cache.get("kept") == 1
+
+
+async def test_text_cannot_replace_an_integer_key_of_a_namespace(keeping):
+    inner = keeping.cache.namespace("inner")
+    await inner.set_many({1: "int", "\0one": "text"})
+
+    with pytest.raises(CodecError, match="stand for an integer"):
+        await inner.set("\x001", "text")
+
+    assert await inner.get_many([1, "\0one"]) == {1: "int", "\0one": "text"}

@@ -100,6 +100,8 @@ async def test_bad_queries_are_refused(shop):
             await found(shop, **bad)
     with pytest.raises(ConfigError, match="empty name"):
         await shop.add_index("a..b")
+    with pytest.raises(ConfigError, match="another name="):
+        await shop.add_index("limit")
 
 
 async def test_namespaces_share_indexes_and_find_only_their_keys(whole):
