@@ -58,7 +58,8 @@ def test_the_workers_of_the_readme_share_a_cache(programs, name):
     programs.start("-m", "uvicorn", "app:app", "--workers=2", f"--port={port}", "--log-level=error")
 
     assert '{"id":7}' == until(lambda: fetch(page))
-    assert {'{"id":7}'} == {fetch(page) for _ in range(10)}
+    # On Windows, a connection can time out at a worker that is still loading.
+    assert {'{"id":7}'} == {until(lambda: fetch(page)) for _ in range(10)}
     assert "7" in programs.run("-m", "cache", "--app", name, "get", "product:7", "--map", name)
     fetch(page, "PUT")
     fetch(page)
