@@ -142,7 +142,9 @@ shop = cache.open(sys.argv[1])
 for _ in range(100):
     loop = asyncio.new_event_loop()
     loop.run_until_complete(shop.incr("hits"))
-    assert not asyncio.all_tasks(loop)
+    for task in asyncio.all_tasks(loop):  # A slow response begins a search for another route.
+        assert task.get_name() == "client.rpc.search"
+        loop.run_until_complete(task)
     loop.close()
 gc.collect()
 assert 2 > sum(isinstance(one, asyncio.BaseEventLoop) for one in gc.get_objects())
