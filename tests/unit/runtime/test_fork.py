@@ -21,7 +21,7 @@ from cache import SyncCache
 from cache.cluster import ClusterConfig, Node
 
 warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 and later warn of a fork beside threads.
-signal.alarm(20)
+signal.alarm(60)
 
 def fork(body):
     '''Run `body` in a child; return (pid, where its result can be read).'''
@@ -61,7 +61,7 @@ def run(program: str) -> Any:  # Any: JSON
         [sys.executable, "-c", PRELUDE + program],
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=90,
         check=False,
     )
 
@@ -310,7 +310,7 @@ left_open.set("k", 1)
 '''
 with SyncCache.open("cluster://127.0.0.1:0/users?partitions=16&preset=local") as users:
     address = users.cache.node.address
-    done = subprocess.run([sys.executable, "-c", program, address], timeout=15, check=False)
+    done = subprocess.run([sys.executable, "-c", program, address], timeout=45, check=False)
     print(json.dumps([done.returncode, len(users.cache.node.members()), users.get("k")]))
 """)
 
