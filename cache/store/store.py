@@ -251,9 +251,8 @@ class Store:
         if not life.is_current():
             return False
         files.settings.origin, is_used = life.origin, not self.is_visited
-        if (
-            files.trusted_until == seen
-        ):  # No call follows, so no other thread can end the trust between.
+        # No call follows this test, so no other thread can end the trust before it is renewed.
+        if files.trusted_until == seen:
             files.trusted_until = moment + TRUST_SECONDS
             if is_used:
                 files.header.times[USED_AT] = moment + files.settings.origin

@@ -89,8 +89,6 @@ def seconds_of(wait: Wait, name: str = "wait", *, longest: float = WAIT_MAX) -> 
     Raises:
         ConfigError: the duration is negative, malformed, infinite or above `longest`.
     """
-    if type(wait) is float and 0 <= wait < min(longest, WAIT_MAX):
-        return wait
     seconds = None
     with suppress(ValueError):
         given = parse_duration(wait) if isinstance(wait, str) else wait

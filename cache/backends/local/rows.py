@@ -69,11 +69,6 @@ class TableRows:
         self.put_key(key, value, expiry, tuple(tags), now)
         self.leases.running.pop(key, None)
 
-    def put_many(self, puts: Sequence[tuple[At, bytes, float]], now: float) -> None:
-        """Call `put` without tags for each key."""
-        for at, value, expiry in puts:
-            self.put(at, value, expiry, (), now)
-
     def put_key(
         self, key: Key, value: bytes, expiry: float, tags: tuple[str, ...], now: float
     ) -> None:

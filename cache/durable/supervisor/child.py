@@ -69,9 +69,8 @@ class _Stops:
 
     def wait(self) -> None:
         """Return after the first of them."""
-        while (
-            True
-        ):  # A main thread that waits would not handle a signal that another thread has got.
+        # A main thread that waits would not handle a signal that another thread has got.
+        while True:
             with suppress(Empty):
                 self._caught.get(timeout=BEAT_INTERVAL)
                 return

@@ -194,13 +194,7 @@ class Edits(Edit[list[Any]], frozen=True):  # Any: the results of the operations
         return [one.at for one in self.operations]
 
     def apply(self, rows: Rows, now: float) -> list[Any]:
-        name, puts = self.at[0], []
-        for one in self.operations:
-            if type(one) is not Put or one.tags or one.at[0] != name:
-                return [operation.apply(rows, now) for operation in self.operations]
-            puts.append((one.at, one.value, rows.expiry(name, one.ttl, now)))
-        rows.put_many(puts, now)
-        return [True] * len(puts)
+        return [operation.apply(rows, now) for operation in self.operations]
 
 
 class Removals(Edits, frozen=True):

@@ -167,10 +167,8 @@ async def find(
     ranges, batch = ranges_of(conditions, await indexes(handle), handle.name), check_batch(batch)
     spans = {one.path: one.terms() for one in ranges}
     # All parts together, because on several hosts that is one round trip. Large results then come one by one.
-    backend, steps = (
-        handle.backend,
-        [Find(part, spans) for part in handle.backend.parts(handle.name)],
-    )
+    backend = handle.backend
+    steps = [Find(part, spans) for part in backend.parts(handle.name)]
     few: dict[bytes, bytes | None] = {}
     large: list[Find] = []
     for step, found in await backend.run_parts(steps):
