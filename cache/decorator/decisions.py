@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -24,13 +24,14 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from cache.decorator.call import FunctionCall
 from cache.decorator.plan import Args, Kwargs, Plan
-from cache.decorator.policy import FAULTS, Freshness
+from cache.decorator.policy import FAULTS, Freshness, FreshnessPolicy
 from cache.decorator.removals import PendingRemovals
 from cache.decorator.tasks import Work
 from cache.errors import CodecError
 from cache.features import all_keys
 from cache.features.entries import reads
 from cache.features.entries.operations import DropEntry
+from cache.features.handle import ReadHere
 from cache.features.loads.bypass import Bypass
 from cache.features.loads.results import Result
 from cache.features.requests import Requests
@@ -81,27 +82,29 @@ class Decisions(ABC, Generic[Refresh]):
         # A member serves its reads on its own loop, which a blocking caller cannot enter.
         if self.call_type.is_blocking and not handle.runs_in_any_thread:
             self._read_at_once = _unknown
-        self._read_here = self._read_at_once
+        self.look = self._looker(self._read_at_once)
+        """Returns the value of a call if it is fresh and at hand, and otherwise a `FunctionCall`."""
         self._removals = PendingRemovals(plan, self._requests, blocks=self.call_type.is_blocking)
 
-    def look(self, args: Args, kwargs: Kwargs) -> Any:
-        """Return the value of a call if it is fresh and at hand. Otherwise return a `FunctionCall`."""
-        key = self._key(args, kwargs)
-        try:
-            found: Any = UNKNOWN if self._policy.is_skipping else self._read_here(key, ABSENT)
-        except FAULTS as error:
-            found = error
-        else:
-            if found is not ABSENT and found is not UNKNOWN:
-                if not self._needs_entry or type(found := self._judged(found)) is not Due:
-                    self.counts.hits += 1
-                    return found
-        return self.call_type(self.plan, self._requests, key, args, kwargs, found)
+    def _looker(self, read: ReadHere) -> Callable[[Args, Kwargs], Any]:
+        """Return `look`. It is a closure, because attributes would take a tenth of a hit's time."""
+        plan, make_key, policy, counts = self.plan, self._key, self._policy, self.counts
+        needs_entry, call_type, requests = self._needs_entry, self.call_type, self._requests
 
-    def _judged(self, entry: CacheEntry[Any]) -> Any:
-        """Return the value of an entry if it is fresh, and otherwise a `Due`."""
-        freshness = self._policy.judge(entry)
-        return entry.value if freshness is Freshness.FRESH else Due(entry, freshness)
+        def look(args: Args, kwargs: Kwargs) -> Any:
+            key = make_key(args, kwargs)
+            try:
+                found: Any = UNKNOWN if policy.is_skipping else read(key, ABSENT)
+            except FAULTS as error:
+                found = error
+            else:
+                if found is not ABSENT and found is not UNKNOWN:
+                    if not needs_entry or type(found := _judged(policy, found)) is not Due:
+                        counts.hits += 1
+                        return found
+            return call_type(plan, requests, key, args, kwargs, found)
+
+        return look
 
     def serve(self, call: FunctionCall) -> Coroutine[Any, Any, Any]:
         """Return the steps that give a call from `look` its value."""
@@ -122,7 +125,7 @@ class Decisions(ABC, Generic[Refresh]):
         except FAULTS as error:
             return await self._serve_after_failed_read(call, error)
         if found is not ABSENT and self._needs_entry:
-            found = self._judged(found)
+            found = _judged(self._policy, found)
         if found is not ABSENT and type(found) is not Due:
             self.counts.hits += 1
             return found
@@ -177,7 +180,8 @@ class Decisions(ABC, Generic[Refresh]):
     async def _remove(self, key: Key | None, work: Work) -> Any:
         """Remove the value of `key`, or of any keys for None: now, and when the caller commits."""
         if await self._removals.repeat_at_commit(key, work):
-            self._read_here = self._read_unless_removed  # Other functions need no such check.
+            # Other functions need no such check.
+            self.look = self._looker(self._read_unless_removed)
         return await self._requests.wait(work())
 
     def _read_unless_removed(self, key: Key, absent: object) -> Any:
@@ -206,7 +210,7 @@ class Decisions(ABC, Generic[Refresh]):
 
         if call.transactions:
             await self._removals.repeat_at_commit(key, replace, call.transactions)
-            self._read_here = self._read_unless_removed
+            self.look = self._looker(self._read_unless_removed)
         return self._value(call, result)
 
     # -- misses ------------------------------------------------------------------------------
@@ -374,6 +378,12 @@ class Decisions(ABC, Generic[Refresh]):
     @abstractmethod
     async def _wait_for(self, refresh: Refresh, seconds: float) -> Any:
         """Return the result of background work, or `ABSENT` if it is cancelled or takes over `seconds`."""
+
+
+def _judged(policy: FreshnessPolicy, entry: CacheEntry[Any]) -> Any:
+    """Return the value of an entry if it is fresh, and otherwise a `Due`."""
+    freshness = policy.judge(entry)
+    return entry.value if freshness is Freshness.FRESH else Due(entry, freshness)
 
 
 def _unknown(key: Key, absent: object) -> object:

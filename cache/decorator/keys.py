@@ -53,6 +53,7 @@ SEPARATOR: Final = ":"
 SLASH: Final = "/"
 NONE_AS_TEXT: Final = "%4Eone"
 Values = Sequence[Any]  # Any: arguments of functions of any kind
+MakeKey = Callable[[tuple[Any, ...], Mapping[str, Any]], Key]
 
 
 class Field:
@@ -266,7 +267,8 @@ class KeyMaker:
         self._instances, self._is_local = Instances(), is_local
         self._start = 1 if is_method else 0
         self.tags_spellings = key is None and arguments.has_spellings
-        self._checks_class = is_method and arguments.names[:1] == ("cls",)
+        if is_method and arguments.names[:1] == ("cls",):
+            self._bind, self._count = self._bind_with_class, None
         if isinstance(key, str):
             self._template = Template("key", key, arguments)
             if not self._template.names and arguments.names[self._start :]:
@@ -326,35 +328,48 @@ class KeyMaker:
                 "rename it, or pass key="
             )
 
-    def make(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Key:
-        """Return the key of a call.
+    def maker(self) -> MakeKey:
+        """Return the function that makes the key of a call, once `claim_name` has settled its start.
 
-        Raises:
-            CodecError: an argument cannot be part of a key.
-            TypeError: the arguments do not match the signature.
+        That raises `CodecError` if an argument cannot be part of a key, and `TypeError` if the arguments do
+        not match the signature.
         """
-        values = args if len(args) == self._count and not kwargs else self._bind(*args, **kwargs)
-        if self._checks_class and not inspect.isclass(values[0]):
+        bind, count, start = self._bind, self._count, self._start
+        if self._function is not None:
+            return partial(self._called, self._function)
+        if self._template is not None:
+            fill = self._template.fill
+            return lambda args, kwargs: fill(
+                args if len(args) == count and not kwargs else bind(*args, **kwargs)
+            )
+        prefix, has_receivers = self._prefix, bool(start or self._receivers)
+
+        def make(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Key:
+            values = args if len(args) == count and not kwargs else bind(*args, **kwargs)
+            own = values[1:] if start else values
+            try:
+                text = (
+                    canonical_text(own[0]) if len(own) == 1 else ",".join(map(canonical_text, own))
+                )
+            except ValueError:
+                for name, value in zip(self._arguments.names[start:], own, strict=True):
+                    self._check(name, value)
+                raise
+            if has_receivers:
+                for receiver in (*values[:start], *self._receivers):
+                    text = f"{self._receiver_text(receiver)};{text}"
+            return f"{prefix}({text if len(text) <= TEXT_LENGTH_MAX else digest(text)})"
+
+        return make
+
+    def _bind_with_class(self, /, *args: object, **kwargs: object) -> tuple[Any, ...]:
+        values = self._arguments.bind(*args, **kwargs)
+        if not inspect.isclass(values[0]):
             raise TypeError(
                 f"{self._arguments.function_name}(): its first argument 'cls' is not a class; "
                 "put the cache's decorator above @classmethod"
             )
-        if self._template is not None:
-            return self._template.fill(values)
-        if self._function is not None:
-            return self._called(self._function, args, kwargs)
-        own = values[1:] if self._start else values
-        try:
-            text = canonical_text(own[0]) if len(own) == 1 else ",".join(map(canonical_text, own))
-        except ValueError:
-            for name, value in zip(self._arguments.names[self._start :], own, strict=True):
-                self._check(name, value)
-            raise
-        if self._start:
-            text = f"{self._receiver_text(values[0])};{text}"
-        for receiver in self._receivers:
-            text = f"{self._receiver_text(receiver)};{text}"
-        return f"{self._prefix}({text if len(text) <= TEXT_LENGTH_MAX else digest(text)})"
+        return values
 
     def members(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> list[Enum]:
         """Return the enum members that the key of a call may hold as numbers. A default key names them."""
@@ -403,6 +418,8 @@ class KeyMaker:
     def _called(
         self, function: Callable[..., Key], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Key:
+        if self._count is None:
+            self._bind(*args, **kwargs)  # It may have to check the class.
         all_args, all_kwargs = self._arguments.spread(*args, **kwargs)
         key = function(*all_args, **all_kwargs)
         if not isinstance(key, (str, bytes, int)) or isinstance(key, bool):

@@ -69,7 +69,7 @@ class Plan:
         )
         self.codec = self._noting_codec()
         self._members = keys.members
-        self.key = keys.make
+        self.key = keys.maker()
         self.spelling_tags = keys.spelling_tags
         self._tags = [Template("tags", tag, self._arguments) for tag in settings.tags]
         self.has_tags = bool(self._tags) or keys.tags_spellings

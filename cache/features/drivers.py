@@ -108,9 +108,12 @@ class Tasks:
         """Start a task on the running loop."""
         task = asyncio.get_running_loop().create_task(work, name=name, context=context)
         self._running.add(task)
-        task.add_done_callback(self._running.discard)
-        task.add_done_callback(mark_retrieved)
+        task.add_done_callback(self._end)
         return task
+
+    def _end(self, task: asyncio.Task[Any]) -> None:
+        self._running.discard(task)
+        mark_retrieved(task)
 
     def forget(self, task: asyncio.Task[Any]) -> None:
         """Stop referring to a task that never ends, because its loop is closed."""
