@@ -11,7 +11,6 @@ import math
 import sys
 from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import datetime
-from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, Unpack, overload
 
 from cache.errors import ConfigError
@@ -687,27 +686,27 @@ class Cache(Generic[V]):
             ttl: the time to live that it gets with its first item.
             renew: restart `ttl` with each call that stores items.
         """
-        from cache.features.collections.handles import Hash, site_of
+        from cache.features.collections.handles import Hash
 
-        return Hash(key, partial(site_of, self._view, key, ttl), renew=renew)
+        return Hash(self._view, key, ttl, renew=renew)
 
     def list(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> List:
         """Return the list under `key`. See `hash` for the options."""
-        from cache.features.collections.handles import List, site_of
+        from cache.features.collections.handles import List
 
-        return List(key, partial(site_of, self._view, key, ttl), renew=renew)
+        return List(self._view, key, ttl, renew=renew)
 
     def set_of(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> Set:
         """Return the set under `key`. See `hash` for the options."""
-        from cache.features.collections.handles import Set, site_of
+        from cache.features.collections.handles import Set
 
-        return Set(key, partial(site_of, self._view, key, ttl), renew=renew)
+        return Set(self._view, key, ttl, renew=renew)
 
     def sorted_set(self, key: Key, *, ttl: Ttl = DEFAULT, renew: bool = False) -> SortedSet:
         """Return the sorted set under `key`. See `hash` for the options."""
-        from cache.features.collections.handles import SortedSet, site_of
+        from cache.features.collections.handles import SortedSet
 
-        return SortedSet(key, partial(site_of, self._view, key, ttl), renew=renew)
+        return SortedSet(self._view, key, ttl, renew=renew)
 
     def namespace(self, prefix: str, *, ttl: Ttl = DEFAULT) -> Cache[V]:
         """Return a view of this cache whose keys begin with `prefix` and a colon.

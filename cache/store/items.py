@@ -76,6 +76,11 @@ def _weight(name: bytes, value_bytes: int, score: float | None) -> int:
     return (value_bytes + (len(name) + 20) * (2 if score is None else 3)) * 3 // 2
 
 
+def weights_of(items: Iterable[Item]) -> list[int]:
+    """Return the bytes that items count as."""
+    return [_weight(name, len(value), score) for name, value, score in items]
+
+
 class Items:
     """The table of items. Each method takes the id of a collection's entry."""
 
@@ -139,18 +144,15 @@ class Items:
             bytes_max -= len(item.name) + len(item.value)
         return items, (first, None)
 
-    def head_after(
-        self, entry: int | None, head: Head, items: Sequence[Item], removed: Sequence[bytes]
-    ) -> Head:
-        """Return what `write` would make of a head. Each name occurs once."""
-        length = head.length + len(items)
-        size = head.bytes + sum(_weight(one.name, len(one.value), one.score) for one in items)
-        names = () if entry is None else (*removed, *(one.name for one in items))
-        for condition, some in _batches(names):
-            query = f"select name, length(value), score from items where {condition}"
-            for name, value_bytes, score in self._run(query, (entry, *some)).fetchall():
-                length, size = length - 1, size - _weight(name, value_bytes, score)
-        return Head(head.kind, length, size)
+    def weights(self, entry: int, names: Sequence[bytes]) -> list[int]:
+        """Return the weights of those items that are present."""
+        return [
+            _weight(*row)
+            for condition, some in _batches(names)
+            for row in self._run(
+                f"select name, length(value), score from items where {condition}", (entry, *some)
+            ).fetchall()
+        ]
 
     def write(self, entry: int, items: Iterable[Item], removed: Sequence[bytes]) -> None:
         """Remove some items, and store others."""

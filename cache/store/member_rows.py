@@ -41,7 +41,7 @@ from cache.store.changes import (
     RecordChange,
     absence_of,
 )
-from cache.store.items import ALL, Item
+from cache.store.items import ALL, Head, Item
 from cache.store.records import LogRow, Logs, Records
 from cache.store.rows import (
     CHANGES,
@@ -251,6 +251,13 @@ class MemberRows(Rows):
         self.note_change(
             EntryChange(*at, entry.value, deadline, entry.expiry, entry.version, tuple(tags))
         )
+
+    def _put_head(self, at: At, old: Entry, head: Head, now: float) -> Entry | None:
+        if (new := super()._put_head(at, old, head, now)) is not None:
+            self.note_change(
+                EntryChange(*at, new.value, new.deadline, new.expiry, new.version, new.tags)
+            )
+        return new
 
     def _write_items(
         self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes], *, is_whole: bool

@@ -71,6 +71,8 @@ _CHANGE: Final = f"""
     update entries set value = changed(value), version = max(version + 1, ?4)
     where id = ?1 and key = ?2 and terms is null and bulk is null and deadline > ?3
     and {_IS_PLAIN}"""
+_PUT_HEAD: Final = f"""
+    update entries set value = ?3, bulk = ?4, version = ?6 where id = ?1 and version = ?7 and {_IS_PLAIN}"""
 _MAY_HAVE: Final = f"""
     select exists (select 1 from terms where map = (select number from maps where name = ?1) and term = ?2)
     or exists (select 1 from records where space = '{LOADS}' || ?1)"""
@@ -454,17 +456,35 @@ class Rows:
         removed: Sequence[bytes],
         expiry: float,
         now: float,
+        old: Entry | None = None,
     ) -> Entry | None:
-        """Change a collection, so that it has `head`, and return its entry. It ends with its last item."""
+        """Change a collection, so that it has `head`, and return its entry. It ends with its last item.
+
+        `old` is its entry, if this transaction has read that.
+        """
         if not head.length:
             self.remove(at, now)
             return None
         if items:
             self.settings.check_size(at[0], head.bytes, head.kind)
             self.signal(at)
-        entry = self._put(at, encode_head(head), expiry, None, now)
+        entry = self._put_head(at, old, head, now) if old and old.expiry == expiry else None
+        entry = entry or self._put(at, encode_head(head), expiry, None, now)
         self._write_items(at, entry.id, items, removed, is_whole=head.length == len(items))
         return entry
+
+    def _put_head(self, at: At, old: Entry, head: Head, now: float) -> Entry | None:
+        """Replace only the head in one statement, unless anything else depends on the entry."""
+        if self.settings.has_rules or old.deadline != old.expiry:
+            return None
+        self.follow_version(old.version)
+        value, version = encode_head(head), self.new_version(now)
+        self._stamp(old.id)
+        self._count(len(old.key) + len(value))
+        self.run(_PUT_HEAD, (old.id, old.key, value, head.bytes, at[0], version, old.version))
+        if not self._changes():
+            return None
+        return _entry((old.id, old.key, value, old.deadline, old.expiry, version, old.terms))
 
     def _write_items(
         self, at: At, id_: int, items: Sequence[Item], removed: Sequence[bytes], *, is_whole: bool

@@ -6,7 +6,6 @@ import enum
 import math
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
 from numbers import Real
@@ -36,6 +35,8 @@ BLANKS: Final = " \t\r\n\v\f\N{NO-BREAK SPACE}\N{ZERO WIDTH SPACE}\N{BYTE ORDER 
 
 Wait = float | timedelta | str
 """Seconds, a `timedelta` or text such as "30s"; 0: do not wait."""
+
+_NO_TIME: Final = 0, timedelta(0)
 
 WAIT_MAX: Final = 31 * 86_400.0
 """Seconds that one call of a consistent structure may wait."""
@@ -89,10 +90,11 @@ def seconds_of(wait: Wait, name: str = "wait", *, longest: float = WAIT_MAX) -> 
     Raises:
         ConfigError: the duration is negative, malformed, infinite or above `longest`.
     """
-    seconds = None
-    with suppress(ValueError):
+    try:
         given = parse_duration(wait) if isinstance(wait, str) else wait
-        seconds = 0.0 if given in (0, timedelta(0)) else parse_ttl(given)
+        seconds = 0.0 if given in _NO_TIME else parse_ttl(given)
+    except ValueError:
+        seconds = None
     if seconds is None:
         raise ConfigError(
             f"{name}={wait!r}: must be finite and not negative; write seconds, a timedelta or text such as"

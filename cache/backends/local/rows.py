@@ -107,6 +107,7 @@ class TableRows:
         removed: Sequence[bytes],
         expiry: float,
         now: float,
+        old: Entry | None = None,
     ) -> Entry | None:
         """Change a collection; see `Rows.put_items`."""
         if not head.length:

@@ -56,14 +56,9 @@ class Site(NamedTuple):
     decode: Callable[[bytes], Any]
 
 
-async def site_of(view: View, key: Key, ttl: Ttl) -> Site:
-    """Return what the handle of a collection needs for one call."""
+def _site_of(view: View, key: Key, ttl: Ttl) -> Site:
     handle = view.handle
     backend, codec = handle.backend_for("collections"), handle.item_codec
-    if await handle.find_database() is not None:
-        raise ConfigError(
-            f"map {handle.name!r} has a database, which holds only values; keep collections in another map"
-        )
     at, encode = backend.locate(*view.at(key)[:2]), partial(handle.encode, key, codec=codec)
     return Site(at, view.seconds(ttl), partial(_run, handle.backend), backend, encode, codec.decode)
 
@@ -84,10 +79,19 @@ class Collection:
 
     _kind: ClassVar[Kind]
 
-    def __init__(self, key: Key, site: Callable[[], Awaitable[Site]], *, renew: bool) -> None:
+    def __init__(self, view: View, key: Key, ttl: Ttl, *, renew: bool) -> None:
         self.key = key
-        self._site = site
-        self._renews = bool(renew)
+        self._view, self._ttl, self._renews = view, ttl, bool(renew)
+        self._known: Site | None = None
+
+    async def _site(self) -> Site:
+        site = self._known = self._known or _site_of(self._view, self.key, self._ttl)
+        if await (handle := self._view.handle).find_database() is not None:
+            raise ConfigError(
+                f"map {handle.name!r} has a database, which holds only values; keep collections in"
+                " another map"
+            )
+        return site
 
     def __repr__(self) -> str:
         return f"<{self._kind} {self.key!r}>"

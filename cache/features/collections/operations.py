@@ -205,7 +205,7 @@ class PopValue(Changing[tuple[bytes, bool] | None], frozen=True):
             decode_value(value)
         elif value != self.readable:
             return value, False
-        held.discard([found[0].name])
+        held.take(found)
         return value, True
 
 

@@ -15,7 +15,7 @@ from xxhash import xxh32_intdigest
 
 from cache.errors import WrongTypeError
 from cache.store.addresses import At
-from cache.store.items import ALL, ANY, Head, Item, Items, Kind, Scores, Span, head_of
+from cache.store.items import ALL, ANY, Head, Item, Items, Kind, Scores, Span, head_of, weights_of
 from cache.store.rows import Entry
 
 PLACE_BYTES: Final = 8
@@ -49,6 +49,7 @@ class CollectionHome(Protocol):
         removed: Sequence[bytes],
         expiry: float,
         now: float,
+        old: Entry | None = None,
     ) -> Entry | None: ...
 
 
@@ -166,18 +167,34 @@ class CollectionRows:
                 self._rows.touch(self._at, self.entry, self.entry.expiry, self._now)
         return count
 
-    def _change(self, items: Sequence[Item] = (), removed: Sequence[bytes] = ()) -> int:
-        """Store and remove items with distinct names, and return the change of the length."""
-        rows, entry, before = self._rows, self.entry, self._head
-        head = self._items.head_after(entry and entry.id, before, items, removed)
-        if items or head != before or (entry and self._renews):
-            expiry = rows.expiry(self._at[0], self._ttl, self._now)
-            expiry = entry.expiry if entry and not self._renews else expiry
-            self._adopt(rows.put_items(self._at, head, items, removed, expiry, self._now))
-        return head.length - before.length
+    def _change(
+        self,
+        items: Sequence[Item] = (),
+        removed: Sequence[bytes] = (),
+        replaced: Sequence[Item] | None = None,
+    ) -> int:
+        """Store and remove items with distinct names, and return the change of the length.
 
-    def _take(self, items: list[Item]) -> list[Item]:
-        self._change(removed=[one.name for one in items])
+        `replaced` has the present items among those names, if the caller knows them.
+        """
+        rows, entry, before = self._rows, self.entry, self._head
+        if replaced is not None or entry is None:
+            lost = weights_of(replaced or ())
+        else:
+            lost = self._items.weights(entry.id, [*removed, *(one.name for one in items)])
+        length, size = len(items) - len(lost), sum(weights_of(items)) - sum(lost)
+        head = Head(self.kind, before.length + length, before.bytes + size)
+        if items or head != before or (entry and self._renews):
+            if entry is None or self._renews:
+                expiry = rows.expiry(self._at[0], self._ttl, self._now)
+            else:
+                expiry = entry.expiry
+            self._adopt(rows.put_items(self._at, head, items, removed, expiry, self._now, entry))
+        return length
+
+    def take(self, items: list[Item]) -> list[Item]:
+        """Remove distinct items that were just read, and return them."""
+        self._change(removed=[one.name for one in items], replaced=items)
         return items
 
 
@@ -204,7 +221,9 @@ class SetRows(CollectionRows):
     def add(self, members: Iterable[bytes]) -> int:
         """Add members, and return how many are new."""
         new = [one for one in dict.fromkeys(members) if one not in self]
-        return self._change([Item(one, b"", float(xxh32_intdigest(one))) for one in new])
+        return self._change(
+            [Item(one, b"", float(xxh32_intdigest(one))) for one in new], replaced=()
+        )
 
     def members(self) -> list[bytes]:
         """Return all members, in the order of their bytes."""
@@ -218,7 +237,7 @@ class SetRows(CollectionRows):
             start = Random(seed).getrandbits(32)
             found = self._items.select(self._id, scores=(start, math.inf), limit=count)
             found += self._items.select(self._id, scores=(0, start - 1), limit=count - len(found))
-        return [one.name for one in self._take(found)]
+        return [one.name for one in self.take(found)]
 
 
 class ListRows(CollectionRows):
@@ -232,11 +251,11 @@ class ListRows(CollectionRows):
         first = _number(edge[0].name) + step if edge else MIDDLE
         places = range(first, first + step * len(values), step)
         new = [Item(at.to_bytes(PLACE_BYTES), one) for at, one in zip(places, values, strict=True)]
-        return len(self) + self._change(new)
+        return len(self) + self._change(new, replaced=())
 
     def pop(self, count: int = 1, *, left: bool = False) -> list[bytes]:
         """Remove and return up to `count` values from one end, the outermost first."""
-        return [one.value for one in self._take(self.slice(0, count, reverse=not left))]
+        return [one.value for one in self.take(self.slice(0, count, reverse=not left))]
 
     def values(self, start: int = 0, stop: int | None = None) -> list[bytes]:
         """Return what `values[start:stop]` would."""
@@ -249,19 +268,19 @@ class ListRows(CollectionRows):
     def set(self, index: int, value: bytes) -> bool:
         """Replace the value at an index, and return whether there was one."""
         found = self.slice(index, index + 1 or None)
-        self._change([Item(one.name, value) for one in found])
+        self._change([Item(one.name, value) for one in found], replaced=found)
         return bool(found)
 
     def trim(self, start: int, stop: int | None) -> int:
         """Keep only `values[start:stop]`, and return how many were removed."""
         start, stop, _ = slice(start, stop).indices(len(self))
-        return len(self._take(self.slice(0, start) + self.slice(max(start, stop))))
+        return len(self.take(self.slice(0, start) + self.slice(max(start, stop))))
 
     def remove(self, value: bytes, count: int = 0) -> int:
         """Remove the first `count` equal values, the last `-count`, or with 0 all. Return how many."""
         limit = min(abs(count), len(self)) or -1
         found = self._items.select(self._id, reverse=count < 0, limit=limit, value=value)
-        return len(self._take(found))
+        return len(self.take(found))
 
     def insert(self, pivot: bytes, value: bytes, *, after: bool = False) -> bool:
         """Add a value beside the first that equals `pivot`, and return whether there is one."""
@@ -328,7 +347,7 @@ class SortedSetRows(CollectionRows):
 
     def pop(self, count: int = 1, *, highest: bool = False) -> list[Item]:
         """Remove and return up to `count` members from one end, the outermost first."""
-        return self._take(self.slice(0, count, reverse=highest))
+        return self.take(self.slice(0, count, reverse=highest))
 
 
 KINDS: Final[dict[Kind, type[CollectionRows]]] = {
