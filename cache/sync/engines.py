@@ -157,12 +157,12 @@ class _OnLoop(Requests):
         self._engine = engine
 
     async def ask(self, request: Coroutine[Any, Any, R], *, is_write: bool = False) -> R:
+        unsent = [request]
         try:
-            self._engine._check_may_wait(loop := self._engine._loop())
-        except BaseException:
-            request.close()
-            raise
-        return wait_for(submit(loop, lambda: request))
+            return self._engine.run(unsent.pop)
+        finally:
+            for one in unsent:
+                one.close()
 
     def wait(self, request: Coroutine[Any, Any, R]) -> Coroutine[Any, Any, R]:
         return self.ask(request)

@@ -22,10 +22,10 @@ from cache.runtime.logs import GuardedLogger
 from cache.upgrades.dumps.records import (
     NEVER,
     DumpBlock,
-    DumpEnd,
     DumpEvicted,
     DumpHeader,
     Evictions,
+    body_of,
     header_of,
     open_dump,
     read_record,
@@ -142,15 +142,11 @@ def _consistent(dumps: list[_Dump]) -> list[_Dump]:
 
 def _index(dump: _Dump) -> None:
     """Note where the records of each partition are, up to the first damaged one."""
-    while True:
-        offset = dump.file.tell()
-        record = read_record(dump.file)
-        if isinstance(record, DumpEnd):
-            return
-        if not isinstance(record, DumpBlock | DumpEvicted):
+    for offset, record in body_of(dump.file):
+        if record is None:
             _warn_torn(dump.path, offset)
-            return
-        dump.offsets.setdefault(record.partition, []).append(offset)
+        else:
+            dump.offsets.setdefault(record.partition, []).append(offset)
 
 
 def _warn_torn(path: Path, intact_bytes: int) -> None:

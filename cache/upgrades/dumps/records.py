@@ -14,6 +14,7 @@ import errno
 import os
 import re
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, BinaryIO, Final
@@ -164,9 +165,18 @@ def is_torn(path: Path) -> bool:
     with file:
         if not isinstance(read_record(file), DumpHeader):
             return True
-        while isinstance(record := read_record(file), DumpBlock | DumpEvicted):
-            pass
-    return not isinstance(record, DumpEnd)
+        return not all(record is not None for _, record in body_of(file))
+
+
+def body_of(file: BinaryIO) -> Iterator[tuple[int, DumpBlock | DumpEvicted | None]]:
+    """Yield the records after the header, each with its offset. None ends a dump that is torn there."""
+    while True:
+        offset, record = file.tell(), read_record(file)
+        if not isinstance(record, DumpBlock | DumpEvicted):
+            break
+        yield offset, record
+    if not isinstance(record, DumpEnd):
+        yield offset, None
 
 
 def read_record(file: BinaryIO) -> Record | None:
