@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from cache.cluster.membership.members import Member, MemberState
     from cache.cluster.monitoring.inspection import NodeStats
     from cache.cluster.node import Node
-    from cache.cluster.placement.table import Assignment, Row, Table
+    from cache.cluster.placement.table import Assignment, Table
     from cache.cluster.raft.status import GroupInfo
     from cache.cluster.replication.healing import MergeReport
     from cache.consistent.consistent import Consistent
@@ -136,7 +136,6 @@ __all__ = [
     "ReliableSubscription",
     "ReliableTopic",
     "RemoteMember",
-    "Row",
     "Siblings",
     "SplitMerged",
     "StaticPeers",
@@ -186,7 +185,7 @@ __getattr__, __dir__ = lazily(
         "cluster.membership.members": "Member MemberState",
         "cluster.client.near_settings": "MapStats NearCache",
         "cluster.node": "Node",
-        "cluster.placement.table": "Assignment Row Table",
+        "cluster.placement.table": "Assignment Table",
         "cluster.raft.status": "GroupInfo",
         "cluster.replication.healing": "MergeReport",
         "features.events": "EntryEvent EntryEvents",

@@ -102,10 +102,6 @@ class Assignment(Struct, frozen=True, array_like=True):
         return self.replicas + self.joining
 
 
-Row = Assignment
-"""The name of `Assignment` in earlier releases."""
-
-
 class Table(Struct, frozen=True, array_like=True, dict=True):
     """One version of the partition table."""
 
@@ -131,11 +127,6 @@ class Table(Struct, frozen=True, array_like=True, dict=True):
     def version(self) -> int:
         """A number that rises with each table."""
         return version_of(self.id)
-
-    @property
-    def rows(self) -> tuple[Assignment, ...]:
-        """The name of `assignments` in earlier releases."""
-        return self.assignments
 
     @cached_property
     def present(self) -> Mapping[MemberId, MemberEntry]:
