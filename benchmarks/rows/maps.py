@@ -29,6 +29,11 @@ def entry(number: int) -> tuple[str, dict[str, Any]]:
     return f"product:{number}", {"group": number // GROUP, "name": f"{number:x}".center(80)}
 
 
+def evicting_keys(case: Case) -> int:
+    """Return the keys that a cache with a limit is given. No server has a limit of under 2 MiB."""
+    return max(case.size, 30_000)
+
+
 def batches(size: int) -> Iterator[dict[str, Any]]:
     for first in range(0, size, 1000):
         yield dict(map(entry, range(first, min(size, first + 1000))))
@@ -122,7 +127,7 @@ class OnMemcached:
     """pymemcache, with the limit of a cache that evicts, or else enough memory."""
 
     def __init__(self, case: Case, *, evicts: bool = False) -> None:
-        megabytes = max(2, case.size * ENTRY_BYTES >> 20) if evicts else 2048
+        megabytes = evicting_keys(case) * ENTRY_BYTES >> 20 if evicts else 2048
         self._client = client = stores.Memcached(case, limits=("-m", megabytes)).client
         self.get, self.set = client.get, client.set
         if not evicts:
@@ -171,14 +176,14 @@ def overwrite(store: Any, case: Case) -> Calls:
 
 def evict(store: Any, case: Case) -> Calls:
     """Write new keys to a cache that has reached its limit."""
-    store.fill(case.size, is_indexed=False)
-    assert store.size() < case.size, "nothing was evicted"
-    entries = map(entry, itertools.count(case.size))
-    return Calls(lambda it: store.set(*it), entries, lambda *_: store.size() < case.size)
+    store.fill(given := evicting_keys(case), is_indexed=False)
+    assert store.size() < given, "nothing was evicted"
+    entries = map(entry, itertools.count(given))
+    return Calls(lambda it: store.set(*it), entries, lambda *_: store.size() < given)
 
 
 def bounded_redis(case: Case) -> OnRedis:
-    limit = ("--maxmemory", case.size * ENTRY_BYTES, "--maxmemory-policy", "allkeys-lru")
+    limit = ("--maxmemory", evicting_keys(case) * ENTRY_BYTES, "--maxmemory-policy", "allkeys-lru")
     return OnRedis(f"redis://127.0.0.1:{stores.redis_server(case, *limit)}")
 
 
@@ -239,7 +244,7 @@ ROWS = [
     huge(
         "`set` that evicts",
         ours=lambda case: Ours(
-            f"{Ours.create(case)}&limits.memory_bytes_max={case.size * ENTRY_BYTES}"
+            f"{Ours.create(case)}&limits.memory_bytes_max={evicting_keys(case) * ENTRY_BYTES}"
         ),
         peers={"redis-py": bounded_redis, "pymemcache": partial(OnMemcached, evicts=True)},
         work=evict,
