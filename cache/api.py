@@ -29,7 +29,7 @@ from cache.features.opening import Opening
 from cache.features.views import View
 from cache.values.durations import DEFAULT, Wait
 from cache.values.entries import UNKNOWN, CacheEntry, CacheStats, Processor, V
-from cache.values.keys import INT64_MAX, K, Key, Ttl, check_keys, check_tags
+from cache.values.keys import INT64_MAX, K, Key, Ttl, check_keys, check_tags, pairs_of
 
 if TYPE_CHECKING:
     from cache.cluster.client.client import ClusterClient
@@ -381,7 +381,9 @@ class Cache(Generic[V]):
         """
         view, encode = self._view, self._handle.encode
         seconds, checked = view.seconds(ttl), check_tags(tags)
-        puts = [Put(view.at(key), encode(key, one), seconds, checked) for key, one in items.items()]
+        puts = [
+            Put(view.at(key), encode(key, one), seconds, checked) for key, one in pairs_of(items)
+        ]
         self._handle.sets += len(await edit_all(view, puts, Edits))
 
     async def delete_many(self, keys: Iterable[K]) -> int:

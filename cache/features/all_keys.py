@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cache.errors import ConfigError
+from cache.errors import ConfigError, require
 from cache.features.backend import run_each
 from cache.features.drivers import is_blocking
 from cache.features.entries.operations import DropEntry, Get
@@ -30,6 +30,9 @@ async def scan(
     view: View, prefix: str, match: str | None, batch: int
 ) -> AsyncGenerator[tuple[Sequence[bytes], Sequence[Key]]]:
     """Yield the keys of a view that match, a page at a time, after their encodings in the whole map."""
+    require(
+        isinstance(prefix, str), "prefix", prefix, "must be text, which finds keys of bytes, too"
+    )
     matches = None if match is None else key_matcher(check_pattern(match))
     async for page in view.handle.pages(view.prefix + prefix, check_batch(batch)):
         keys = decode_keys(page)

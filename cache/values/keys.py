@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Final, TypeVar
 
@@ -13,6 +13,7 @@ from cache.values.msgpack_extensions import without_numpy
 
 Key = str | bytes | int
 K = TypeVar("K", bound=Key)
+V = TypeVar("V")
 Ttl = float | timedelta | str | None | Default
 """Seconds, `timedelta`, text such as "1h30m", None for never, or `DEFAULT` for the cache's own."""
 
@@ -53,6 +54,15 @@ def check_keys(keys: Iterable[K]) -> Iterable[K]:
     return keys
 
 
+def pairs_of(items: Mapping[K, V]) -> Iterable[tuple[K, V]]:
+    """Return the items of a mapping, or raise `CodecError` for anything else."""
+    if not hasattr(items, "items"):
+        raise CodecError(
+            f"a dict is needed, not {type(items).__name__}; for pairs, pass dict(pairs)"
+        )
+    return items.items()
+
+
 def has_prefix(key: Key, prefix: str) -> bool:
     """Return whether `scan(prefix=prefix)` yields `key`. An `int` matches only the empty prefix."""
     if not prefix:
@@ -80,7 +90,7 @@ def add_whole(start: object, delta: int) -> int:
     return total
 
 
-def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
+def check_tags(tags: Iterable[str] | None) -> tuple[str, ...]:
     """Validate tags and return them in order, without duplicates.
 
     Raises:
@@ -90,7 +100,7 @@ def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
     if isinstance(tags, str):
         raise CodecError(f"tags={tags!r}: a list of tags is needed, as in tags=[{tags!r}]")
     unique: dict[str, None] = {}
-    for tag in tags:
+    for tag in () if tags is None else tags:
         if not isinstance(tag, str) or not tag:
             kind = UnusableKeyError if isinstance(tag, str) else CodecError
             remedy = (

@@ -27,7 +27,7 @@ from cache.store.items import Item, Kind, Scores
 from cache.store.operation import Operation, R
 from cache.values.codec import check_key, decode_value
 from cache.values.durations import Wait, seconds_of
-from cache.values.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys
+from cache.values.keys import INT64_MAX, INT64_MIN, K, Key, Ttl, check_keys, pairs_of
 
 # Any: in this module, the map's values.
 
@@ -210,7 +210,7 @@ class Hash(Collection):
 
     async def set_many(self, values: Mapping[K, Any]) -> int:
         """Store fields, and return how many are new."""
-        return await self._put(values.items(), if_absent=False)
+        return await self._put(pairs_of(values), if_absent=False)
 
     async def _put(self, values: Iterable[tuple[Key, Any]], *, if_absent: bool) -> int:
         encode = (await self._site()).encode
@@ -343,7 +343,7 @@ class SortedSet(Collection):
 
     async def add_many(self, scores: Mapping[K, float]) -> int:
         """Like `add`, for many members. Return how many are new."""
-        given = [(_name(member), _score(score)) for member, score in scores.items()]
+        given = [(_name(member), _score(score)) for member, score in pairs_of(scores)]
         return await self._add(ops.PutScores, given)
 
     async def incr(self, member: Key, delta: float = 1.0) -> float:

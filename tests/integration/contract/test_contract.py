@@ -586,7 +586,7 @@ async def test_a_single_text_is_no_list_of_tags_of_a_load(keeping: Subject) -> N
         await keeping.cache.get_or_set("k", lambda: Loaded(1, tags=cast(Any, "red")))
 
 
-@pytest.mark.parametrize("options", [{"tags": None}, {"ttl": "soon"}])
+@pytest.mark.parametrize("options", [{"tags": 5}, {"ttl": "soon"}])
 async def test_a_load_with_invalid_options_does_not_hold_up_the_next(
     keeping: Subject,
     options: dict[str, Any],  # Any: wrong on purpose
@@ -635,6 +635,22 @@ async def test_a_single_text_is_no_list_of_keys(every: Subject) -> None:
             await every.cache.get_many(keys)
         with pytest.raises(CodecError, match="list of keys"):
             await every.cache.delete_many(keys)
+
+
+async def test_none_stands_for_no_tags_in_every_write(keeping: Subject) -> None:
+    await keeping.cache.set("a", 1, tags=None)
+    await keeping.cache.add("b", 2, tags=None)
+    await keeping.cache.set_many({"c": 3}, tags=None)
+
+    assert await keeping.cache.get_many(["a", "b", "c"]) == {"a": 1, "b": 2, "c": 3}
+
+
+async def test_pairs_and_a_prefix_that_is_no_text_are_refused_with_a_remedy(every: Subject) -> None:
+    with pytest.raises(CodecError, match=r"not list; for pairs, pass dict\(pairs\)"):
+        await every.cache.set_many([("a", 1)])
+    for prefix in (b"a", None, 5):
+        with pytest.raises(ConfigError, match=r"prefix=.*must be text"):
+            await anext(every.cache.scan(prefix))
 
 
 async def test_a_value_is_no_factory(every: Subject) -> None:
