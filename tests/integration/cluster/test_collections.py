@@ -47,6 +47,7 @@ async def test_a_record_has_only_the_change_and_a_backup_takes_over(cluster, mon
     await cluster.wait_for_convergence(1)
     expected = [*range(1, 1500), *range(1501, 3000), "last"]
     assert await call(cluster, 1, "list", key, "range") == expected
+    assert await call(cluster, 1, "list", key, "size") == len(expected)
 
 
 @pytest.mark.parametrize("seed", range(2))
