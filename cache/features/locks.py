@@ -146,7 +146,7 @@ class Release(Operation[bool], frozen=True):
 class IsLocked(Operation[bool], frozen=True):
     """Returns whether anybody holds the lock."""
 
-    writes = needs_snapshot = False
+    writes = False
 
     def apply(self, rows: Rows, now: float) -> bool:
         return read_lock(rows, self.at, now).hold is not None

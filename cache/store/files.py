@@ -275,8 +275,6 @@ class Files:
     def _transact(
         self, shard: _Shard, rows: Rows, operation: Operation[R], check: Check | None
     ) -> R:
-        if not operation.needs_snapshot:
-            return operation.apply(rows, self._monotonic() + self.settings.origin)
         if not operation.writes:
             try:
                 return self._apply(shard, rows, operation, None, locks=False)

@@ -26,8 +26,6 @@ class Operation(Struct, Generic[R], frozen=True, gc=False, array_like=True, tag=
     at: At
 
     writes: ClassVar[bool] = True
-    needs_snapshot: ClassVar[bool] = True
-    """Whether a read takes a transaction. It does not if its result comes from one statement."""
     removes: ClassVar[bool] = False
     """Whether an empty shard fulfils its purpose. Such an operation succeeds on a full disk, too."""
     frees: ClassVar[bool] = False

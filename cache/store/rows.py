@@ -711,19 +711,13 @@ class Rows:
 
     def values_with_terms(
         self, name: str, span: tuple[bytes, bytes], now: float, limit: int, bytes_max: int
-    ) -> tuple[list[tuple[bytes, bytes | None]], dict[str, int | None]]:
-        """Return up to `limit` present keys that have a term in `span`, with their values up to a size.
-
-        The map's `indexes` come from the same statement, so this needs no transaction.
-        """
-        found = self.run(
-            "select * from (select key, iif(bulk is null and length(value) <= ?1, value, null)"
-            f" from {_BY_TERM} where map = ?2 and term between ?3 and ?4 and deadline > ?5"
-            f" and {self._reach} limit ?6)"
-            " union all select null, indexes from maps where number = ?2 and indexes is not null",
+    ) -> list[tuple[bytes, bytes | None]]:
+        """Return up to `limit` present keys that have a term in `span`, with their values up to a size."""
+        return self.run(  # type: ignore[no-any-return]
+            f"select key, iif(bulk is null and length(value) <= ?, value, null) from {_BY_TERM}"
+            f" where map = ? and term between ? and ? and deadline > ? and {self._reach} limit ?",
             (bytes_max, self._number(name), *span, now, limit),
         ).fetchall()
-        return found, decode(found.pop()[1]) if found and found[-1][0] is None else {}
 
     def may_have(self, name: str, term: bytes) -> bool:
         """Return whether an entry has a term, or a load is running that may store one."""

@@ -42,7 +42,7 @@ Candidates = list[tuple[bytes, bytes | None]]
 class ListIndexes(Operation[dict[str, str]], frozen=True):
     """Returns the paths of a map's indexes by name."""
 
-    writes = needs_snapshot = False
+    writes = False
 
     def apply(self, rows: Rows, now: float) -> dict[str, str]:
         record = rows.records.get(INDEXES, self.at[0].encode(), now)
@@ -106,19 +106,20 @@ class Find(Operation[Candidates | None], frozen=True):
     spans: dict[str, tuple[bytes, bytes]]
     is_whole: bool = False
     """Whether it returns any number of keys. Otherwise it returns None in place of more than a few."""
-    writes = needs_snapshot = False
+    writes = False
     is_wide = True
 
     def apply(self, rows: Rows, now: float) -> Candidates | None:
-        name, spans = self.at[0], list(self.spans.values())
+        name, built = self.at[0], rows.indexes(self.at[0])
+        if any(built.get(path, 0) is not None for path in self.spans):
+            return None
+        spans = list(self.spans.values())
         if len(spans) > 1:
             spans.sort(key=lambda one: rows.count_terms(name, one[0], one[1], COUNTED_MAX))
-        bounds = (-1, 0) if self.is_whole else (FEW, SHORT_BYTES)
-        found, built = rows.values_with_terms(name, spans[0], now, *bounds)
-        for path in self.spans:
-            if built.get(path, 0) is not None:
-                return None
-        return found if self.is_whole or len(found) < FEW else None
+        if self.is_whole:
+            return rows.values_with_terms(name, spans[0], now, -1, 0)
+        found = rows.values_with_terms(name, spans[0], now, FEW, SHORT_BYTES)
+        return found if len(found) < FEW else None
 
 
 def _definitions(handle: Handle) -> tuple[Backend, At]:
