@@ -261,14 +261,13 @@ class KeyMaker:
         is_method: bool,
         is_local: bool,
     ) -> None:
-        self._arguments, self._bind, self._count = arguments, arguments.bind, arguments.plain_count
+        self._arguments, self._bind = arguments, arguments.bind
         self._template: Template | None = None
         self._function: Callable[..., Key] | None = None
         self._instances, self._is_local = Instances(), is_local
         self._start = 1 if is_method else 0
         self.tags_spellings = key is None and arguments.has_spellings
-        if is_method and arguments.names[:1] == ("cls",):
-            self._bind, self._count = self._bind_with_class, None
+        self._checks_class = is_method and arguments.names[:1] == ("cls",)
         if isinstance(key, str):
             self._template = Template("key", key, arguments)
             if not self._template.names and arguments.names[self._start :]:
@@ -334,9 +333,11 @@ class KeyMaker:
         That raises `CodecError` if an argument cannot be part of a key, and `TypeError` if the arguments do
         not match the signature.
         """
-        bind, count, start = self._bind, self._count, self._start
         if self._function is not None:
             return partial(self._called, self._function)
+        bind, count, start = self._bind, self._arguments.plain_count, self._start
+        if self._checks_class:
+            bind, count = self._bind_with_class, None
         if self._template is not None:
             fill = self._template.fill
             return lambda args, kwargs: fill(
@@ -363,7 +364,7 @@ class KeyMaker:
         return make
 
     def _bind_with_class(self, /, *args: object, **kwargs: object) -> tuple[Any, ...]:
-        values = self._arguments.bind(*args, **kwargs)
+        values = self._bind(*args, **kwargs)
         if not inspect.isclass(values[0]):
             raise TypeError(
                 f"{self._arguments.function_name}(): its first argument 'cls' is not a class; "
@@ -418,8 +419,8 @@ class KeyMaker:
     def _called(
         self, function: Callable[..., Key], args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Key:
-        if self._count is None:
-            self._bind(*args, **kwargs)  # It may have to check the class.
+        if self._checks_class:
+            self._bind_with_class(*args, **kwargs)
         all_args, all_kwargs = self._arguments.spread(*args, **kwargs)
         key = function(*all_args, **all_kwargs)
         if not isinstance(key, (str, bytes, int)) or isinstance(key, bool):
