@@ -315,7 +315,7 @@ class RemoveByScore(Changing[int], frozen=True):
 
     def apply(self, rows: CollectionHome, now: float) -> int:
         held = SortedSetRows(rows, self.at, now)
-        return held.discard(one.name for one in held.by_score(self.scores))
+        return len(held.take(held.by_score(self.scores)))
 
 
 class PopScored(Changing[Item | None], frozen=True):

@@ -154,7 +154,7 @@ def zrangestore(db: RedisDatabase, words: list[bytes]) -> Reply:
 def zremrange(db: RedisDatabase, words: list[bytes]) -> Reply:
     """Remove the members in a range."""
     members = db.open(SortedSetRows, words[1])
-    return members.discard(one.name for one in ranges.range_of(words[0], words[2:]).select(members))
+    return len(members.take(ranges.range_of(words[0], words[2:]).select(members)))
 
 
 @SORTED_SETS.read("zscan", -3, "2.8.0")
