@@ -30,7 +30,7 @@ def entry(number: int) -> tuple[str, dict[str, Any]]:
 
 
 def evicting_keys(case: Case) -> int:
-    """Return the keys that a cache with a limit is given. No server has a limit of under 2 MiB."""
+    """Return the keys that a cache with a limit is given. Fewer would fit into memcached's least memory."""
     return max(case.size, 30_000)
 
 

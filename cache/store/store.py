@@ -525,9 +525,8 @@ class Store:
         except FileNotFoundError as error:
             raise BusyError(f"{error.filename} was removed") from None
         except (OSError, apsw.Error) as error:
-            if isinstance(error, apsw.Error) and _has_room(
-                place
-            ):  # As when its folder was removed.
+            # SQLite fails like this when its folder was removed, too.
+            if isinstance(error, apsw.Error) and _has_room(place):
                 raise BusyError(
                     f"the files in {place.kept or place.meeting} failed: {error}"
                 ) from None

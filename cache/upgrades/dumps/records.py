@@ -165,7 +165,7 @@ def is_torn(path: Path) -> bool:
     with file:
         if not isinstance(read_record(file), DumpHeader):
             return True
-        return not all(record is not None for _, record in body_of(file))
+        return any(record is None for _, record in body_of(file))
 
 
 def body_of(file: BinaryIO) -> Iterator[tuple[int, DumpBlock | DumpEvicted | None]]:
